@@ -78,7 +78,9 @@ fn main() -> ExitCode {
             return report_failure(context.out, &failure);
         }
     };
+    let supervision = pacsvault_runtime::supervise();
     let result = runtime.block_on(commands::run(&context, command));
+    drop(supervision);
     // A thread that is blocked on a file or on standard input must not keep the process alive.
     runtime.shutdown_background();
     match result {

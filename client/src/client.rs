@@ -30,6 +30,7 @@ use pacsvault_model::{
 use pacsvault_ports::{
     env::SharedEnv,
     peer::{Call, ErrorCode, ListPage, ListScope, RequestError, Target},
+    task,
 };
 use pacsvault_runtime::TokioEnv;
 use pacsvault_security::{Credentials, Role};
@@ -179,11 +180,10 @@ impl Client {
         if let Some(keys) = keys {
             options.keys = keys.clone();
             let cluster = credentials.cluster();
-            env.spawn(Box::pin(reload_keys_periodically(
-                Arc::downgrade(&keys),
-                cluster,
-                env.clone(),
-            )));
+            env.spawn(task::background(
+                "key reloading",
+                reload_keys_periodically(Arc::downgrade(&keys), cluster, env.clone()),
+            ));
         }
         let coordinator = Coordinator::new(options, env.clone(), peer.clone(), signer);
         let config = Arc::new(config);
@@ -195,10 +195,10 @@ impl Client {
             signer: own_signer,
             reload_error: RwLock::default(),
         });
-        env.spawn(Box::pin(credentials::reload_periodically(
-            Arc::downgrade(&credential_store),
-            env.clone(),
-        )));
+        env.spawn(task::background(
+            "certificate reloading",
+            credentials::reload_periodically(Arc::downgrade(&credential_store), env.clone()),
+        ));
         let connection = Arc::new(Connection::new(
             config,
             credential_store,

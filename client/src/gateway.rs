@@ -10,7 +10,10 @@ use pacsvault_health::{
     ProbeOptions, Prober,
     gateway::{GatewayOptions, LocalState},
 };
-use pacsvault_ports::peer::{Class, ErrorCode, RequestError, Warning};
+use pacsvault_ports::{
+    peer::{Class, ErrorCode, RequestError, Warning},
+    task,
+};
 use pacsvault_security::{Expiry, expiry};
 use pacsvault_transport::enrollment::Renewal;
 
@@ -29,7 +32,10 @@ pub fn monitor(
     let env = client.env().clone();
     let coordinator = client.coordinator().clone();
     let prober = Prober::new(env.clone(), client.peer().clone(), ProbeOptions::default());
-    env.spawn(Box::pin(prober.clone().run(Arc::new(coordinator.clone()))));
+    env.spawn(task::service(
+        "network probes",
+        prober.clone().run(Arc::new(coordinator.clone())),
+    ));
     let connection = client.connection.clone();
     let local_state = move || {
         let credentials = connection.credential_store.current();

@@ -143,6 +143,11 @@ impl Gateway {
         }
     }
 
+    /// Returns whether the endpoints must no longer accept connections.
+    pub fn is_draining(&self) -> bool {
+        *self.phase.borrow() == Phase::Draining
+    }
+
     /// Resolves when the endpoints must stop accepting connections.
     pub async fn stopped(&self) {
         // The wait cannot fail, because `self` owns the sender.

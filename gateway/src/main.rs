@@ -12,6 +12,7 @@ use pacsvault_gateway::{
 };
 use pacsvault_gateway_s3 as s3;
 use pacsvault_net::{budget, tls};
+use pacsvault_ports::task;
 use pacsvault_runtime::{
     allocator::{Allocator, keep_freed_memory},
     ignore_file_size_signal, log, notify_ready,
@@ -133,8 +134,13 @@ fn start(arguments: &Arguments) -> anyhow::Result<()> {
     // and signatures.
     let repeat_reporter =
         log::install_subscriber(&format!("{filter},s3s=off"), arguments.log_json, None);
-    runtime.spawn(repeat_reporter.run_summaries());
-    let result = runtime.block_on(serve(config, path));
+    let supervision = pacsvault_runtime::supervise();
+    runtime.spawn(task::service(
+        "log summaries",
+        repeat_reporter.run_summaries(),
+    ));
+    let result = task::enter("main", || runtime.block_on(serve(config, path)));
+    drop(supervision);
     runtime.shutdown_timeout(Duration::from_secs(5));
     result
 }
@@ -183,14 +189,29 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
         .context("cannot obtain a valid certificate")?;
     let client = connect(&config)?;
     let renewal_client = client.clone();
-    tokio::spawn(renewal.run(move || node_addresses(renewal_client.clone())));
+    tokio::spawn(task::service(
+        "certificate renewal",
+        renewal.run(move || node_addresses(renewal_client.clone())),
+    ));
     let gateway = Gateway::new(client, config.clone());
     if let Some(listen) = config.ops_listen {
         let listener = bind(listen).await?;
-        tokio::spawn(monitoring::serve(gateway.clone(), listener, metrics));
+        tokio::spawn(task::service(
+            "operations endpoint",
+            monitoring::serve(gateway.clone(), listener, metrics),
+        ));
     }
-    tokio::spawn(file_checks::run(gateway.clone(), path));
-    tokio::spawn(gateway.monitor.clone().run());
+    let stopping_gateway = gateway.clone();
+    let is_stopping = move || stopping_gateway.is_draining();
+    tokio::spawn(task::service(
+        "file checks",
+        file_checks::run(gateway.clone(), path),
+    ));
+    tokio::spawn(task::service_until(
+        "heartbeats",
+        is_stopping.clone(),
+        gateway.monitor.clone().run(),
+    ));
     let mut endpoints = tokio::task::JoinSet::new();
     let mut stop_signal = std::pin::pin!(async {
         tokio::select! {
@@ -220,10 +241,10 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
         if let Some(listen) = listen {
             let listener = bind(listen).await?;
             tracing::info!(%listen, tls = with_tls, "DIMSE endpoint listening");
-            endpoints.spawn(dimse::server::listen(
-                dimse_server.clone(),
-                listener,
-                with_tls,
+            endpoints.spawn(task::service_until(
+                "DIMSE endpoint",
+                is_stopping.clone(),
+                dimse::server::listen(dimse_server.clone(), listener, with_tls),
             ));
         }
     }
@@ -232,51 +253,77 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
         if let Some(listen) = listen {
             let listener = bind(listen).await?;
             tracing::info!(%listen, tls = with_tls, "HL7 endpoint listening");
-            endpoints.spawn(hl7::server::listen(hl7_server.clone(), listener, with_tls));
+            endpoints.spawn(task::service_until(
+                "HL7 endpoint",
+                is_stopping.clone(),
+                hl7::server::listen(hl7_server.clone(), listener, with_tls),
+            ));
         }
     }
     if let Some(web) = config.web.clone() {
         let listener = bind(web.listen).await?;
         tracing::info!(listen = %web.listen, tls = web.tls.is_some(), "DICOMweb endpoint listening");
         let gateway = gateway.clone();
-        endpoints.spawn(async move {
-            if let Err(error) = dicomweb::serve(gateway, listener, web).await {
-                tracing::error!(%error, "DICOMweb endpoint failed");
-            }
-        });
+        endpoints.spawn(task::service_until(
+            "DICOMweb endpoint",
+            is_stopping.clone(),
+            async move {
+                if let Err(error) = dicomweb::serve(gateway, listener, web).await {
+                    tracing::error!(%error, "DICOMweb endpoint failed");
+                }
+            },
+        ));
     }
     if let Some(settings) = config.s3.clone() {
         let listener = bind(settings.listen).await?;
         let gateway = gateway.clone();
         tracing::info!(listen = %settings.listen, tls = settings.tls.is_some(), "S3 endpoint listening");
-        tokio::spawn(s3::lifecycle_worker::run(
-            gateway.client.clone(),
-            gateway.monitor.config(),
+        tokio::spawn(task::service(
+            "S3 lifecycle",
+            s3::lifecycle_worker::run(gateway.client.clone(), gateway.monitor.config()),
         ));
-        endpoints.spawn(async move {
-            if let Err(error) = s3::serve(
-                gateway.client.clone(),
-                gateway.stopped(),
-                listener,
-                settings,
-                gateway.monitor.config(),
-            )
-            .await
-            {
-                tracing::error!(%error, "S3 endpoint failed");
-            }
-        });
+        endpoints.spawn(task::service_until(
+            "S3 endpoint",
+            is_stopping,
+            async move {
+                if let Err(error) = s3::serve(
+                    gateway.client.clone(),
+                    gateway.stopped(),
+                    listener,
+                    settings,
+                    gateway.monitor.config(),
+                )
+                .await
+                {
+                    tracing::error!(%error, "S3 endpoint failed");
+                }
+            },
+        ));
     }
-    tokio::spawn(outage::watch(gateway.clone()));
-    tokio::spawn(isolation::watch(gateway.client.coordinator().clone()));
+    tokio::spawn(task::service(
+        "outage detection",
+        outage::watch(gateway.clone()),
+    ));
+    tokio::spawn(task::service(
+        "isolation detection",
+        isolation::watch(gateway.client.coordinator().clone()),
+    ));
     tokio::spawn(convert::check_sandbox());
-    tokio::spawn(auth_failures::run(gateway.client.clone()));
+    tokio::spawn(task::service(
+        "authentication failures",
+        auth_failures::run(gateway.client.clone()),
+    ));
     let maintenance_gateway = gateway.clone();
-    tokio::spawn(async move { maintenance_gateway.run_maintenance().await });
-    tokio::spawn(reporter.run());
+    tokio::spawn(task::service("maintenance", async move {
+        maintenance_gateway.run_maintenance().await
+    }));
+    tokio::spawn(task::service("storage commitment", reporter.run()));
     tokio::spawn(forwarding::run(gateway.clone()));
-    tokio::spawn(weak_settings::report_periodically(gateway.clone()));
-    tokio::spawn(tasks::run(gateway.clone()));
+    tokio::spawn(task::service(
+        "weak settings",
+        weak_settings::report_periodically(gateway.clone()),
+    ));
+    tokio::spawn(task::service("gateway tasks", tasks::run(gateway.clone())));
     gateway.mark_started();
     notify_ready();
     stop_signal.await;

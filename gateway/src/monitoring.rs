@@ -8,6 +8,7 @@ use axum::{Router, extract::State, http::StatusCode, routing::get};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use pacsvault_client::gateway::Readiness;
 use pacsvault_net::{budget, http_server};
+use pacsvault_ports::task;
 use tokio::net::TcpListener;
 
 use crate::{
@@ -53,12 +54,12 @@ pub fn install() -> anyhow::Result<PrometheusHandle> {
         outcome.counter().increment(0);
     }
     let upkeep_handle = handle.clone();
-    tokio::spawn(async move {
+    tokio::spawn(task::service("metrics", async move {
         loop {
             tokio::time::sleep(UPKEEP_INTERVAL).await;
             upkeep_handle.run_upkeep();
         }
-    });
+    }));
     Ok(handle)
 }
 

@@ -2,8 +2,9 @@
 //!
 //! They run in a gateway because only gateways have the peers' network access and certificates.
 
-use std::sync::Arc;
+use std::{panic::AssertUnwindSafe, sync::Arc};
 
+use futures::FutureExt;
 use pacsvault_client::gateway::Task;
 use pacsvault_dicom::{tags, transfer_syntax::IMPLICIT_LITTLE};
 use pacsvault_dimse::{
@@ -25,7 +26,12 @@ pub async fn run(gateway: Arc<Gateway>) {
         let task = gateway.monitor.next_task().await;
         let gateway = gateway.clone();
         tokio::spawn(async move {
-            let outcome = perform(&gateway, &task).await;
+            // The leader waits for a result, so a panic must produce one too.
+            let outcome = AssertUnwindSafe(perform(&gateway, &task))
+                .catch_unwind()
+                .await;
+            let outcome =
+                outcome.unwrap_or_else(|_| Err("internal error; see the gateway's log".to_owned()));
             task.result.send_modify(|result| {
                 result.finished = true;
                 result.error = outcome.err().unwrap_or_default();

@@ -23,6 +23,7 @@ use pacsvault_ports::{
     env::{SharedEnv, blocking},
     kv::Kv,
     peer::{Class, ErrorCode, Peer, Principal, RequestError, Target},
+    task,
 };
 use pacsvault_runtime::{TokioEnv, ignore_file_size_signal, wall_now};
 use pacsvault_search::{SearchDatabase, SearchService};
@@ -358,9 +359,12 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
         .await
         .with_context(|| format!("cannot listen on {}", config.listen))?;
     let ops_server = OpsServer::starting(metrics.clone());
-    let ops_task = config
-        .ops_listen
-        .map(|listen| tokio::spawn(ops_server.clone().serve(listen)));
+    let ops_task = config.ops_listen.map(|listen| {
+        tokio::spawn(task::background(
+            "operations endpoint",
+            ops_server.clone().serve(listen),
+        ))
+    });
     let volumes_config = config.clone();
     let volumes_identity = identity.clone();
     let volumes_env = env.clone();
@@ -418,7 +422,10 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
         starter,
         opened.volumes,
     );
-    tokio::spawn(prefetch_member_addresses(node.clone()));
+    tokio::spawn(task::service(
+        "address prefetch",
+        prefetch_member_addresses(node.clone()),
+    ));
     optional::store(
         &node,
         ErrorCode::ComponentFailed,
@@ -491,11 +498,10 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
     // another node.
     options.memory_timeout = Duration::from_secs(10);
     options.keys = keys.clone();
-    env.spawn(Box::pin(reload_keys_periodically(
-        Arc::downgrade(&keys),
-        cluster,
-        env.clone(),
-    )));
+    env.spawn(task::background(
+        "key reloading",
+        reload_keys_periodically(Arc::downgrade(&keys), cluster, env.clone()),
+    ));
     if let Some(dir) = &config.search_dir {
         let search = SearchDatabase::new(env.clone(), keys.clone(), dir.clone());
         node.set_search(Arc::new(SearchService(search.clone())));
@@ -504,21 +510,24 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
         node.add_warning_source(Arc::new(move || {
             monitor.warning(&name).into_iter().collect()
         }));
-        tokio::spawn(follow_catalog(search, node.clone()));
+        tokio::spawn(task::service(
+            "search indexing",
+            follow_catalog(search, node.clone()),
+        ));
     }
     node.add_warning_source(Arc::new(move || keys.warnings()));
     let coordinator = Coordinator::new(options, env.clone(), peer.clone(), signer.clone());
     node.health().set_coordinator(coordinator.clone());
-    env.spawn(Box::pin(node.health().run(config.probes)));
+    env.spawn(task::service("health", node.health().run(config.probes)));
     let rewrapping_node = node.clone();
     let is_leader = move || {
         let status = rewrapping_node.replica().map(|replica| replica.status());
         status.is_some_and(|status| status.leader == Some(status.node))
     };
-    env.spawn(Box::pin(rewrap_after_key_rotations(
-        coordinator.clone(),
-        is_leader,
-    )));
+    env.spawn(task::service(
+        "key rotation",
+        rewrap_after_key_rotations(coordinator.clone(), is_leader),
+    ));
     let console = crate::console::routes(Arc::new(Application {
         authenticator,
         backend: Arc::new(Backend {
@@ -532,11 +541,12 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
     let tls = ServerTls::new(&credentials)?;
     let certificates = CertificateManager::new(credentials, tls.clone(), remote, signer);
     certificates.publish_key(&node);
-    tokio::spawn(
+    tokio::spawn(task::service(
+        "certificate reloading",
         certificates
             .clone()
             .watch_files(hangups, config.clone(), node.clone()),
-    );
+    ));
     let disk_space = Arc::new(DiskSpaceMonitor {
         data_dir: config.data_dir.clone(),
     });
@@ -550,7 +560,10 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
         .concat()
     }));
     let renewing_node = node.clone();
-    tokio::spawn(renewal.run(move || std::future::ready(member_addresses(&renewing_node))));
+    tokio::spawn(task::service(
+        "certificate renewal",
+        renewal.run(move || std::future::ready(member_addresses(&renewing_node))),
+    ));
     let issuer = NodeIssuer {
         node: node.clone(),
         config: config.clone(),
@@ -570,7 +583,10 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
         coordinator: coordinator.clone(),
         env: env.clone(),
     };
-    env.spawn(Box::pin(guard.0.clone().run_jobs(Some(Arc::new(editor)))));
+    env.spawn(task::service(
+        "jobs",
+        guard.0.clone().run_jobs(Some(Arc::new(editor))),
+    ));
     let server = Server::with_routes(tls, service, Some(coordinator.clone()), public_api)?
         .with_issuer(Arc::new(issuer))
         .with_connection_limit(descriptor_budget.connections);
@@ -589,10 +605,9 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
         stopping,
     };
     ops_server.mark_started(ops.clone());
-    tokio::spawn(crate::ops::report_health(
-        ops.clone(),
-        coordinator,
-        server.health(),
+    tokio::spawn(task::service(
+        "readiness",
+        crate::ops::report_health(ops.clone(), coordinator, server.health()),
     ));
     pacsvault_runtime::notify_ready();
     match serve(&config, data_dir, server, listener, ops, stop_signals).await {
@@ -636,27 +651,33 @@ async fn serve(
     let node = ops.node.clone();
     let (shutdown_sender, shutdown_receiver) = tokio::sync::oneshot::channel::<()>();
     let metrics = ops.metrics.clone();
-    let server_task = tokio::spawn(server.serve(listener, async {
-        // Dropping the sender also stops the server.
-        let _ = shutdown_receiver.await;
-    }));
+    let server_task = tokio::spawn(task::background(
+        "gRPC server",
+        server.serve(listener, async {
+            // Dropping the sender also stops the server.
+            let _ = shutdown_receiver.await;
+        }),
+    ));
     let watched_node = node.clone();
     let warnings = ops.warnings.clone();
-    tokio::spawn(async move {
+    tokio::spawn(task::service("warnings", async move {
         loop {
             warnings.report(&watched_node.warnings());
             tokio::time::sleep(WARNING_POLL_INTERVAL).await;
         }
-    });
-    tokio::spawn(async move {
+    }));
+    tokio::spawn(task::service("metrics", async move {
         loop {
             tokio::time::sleep(telemetry::UPKEEP_INTERVAL).await;
             metrics.run_upkeep();
         }
-    });
-    tokio::spawn(node.clone().run_garbage_collector(Duration::MAX));
-    tokio::spawn(node.clone().run_erasure_sweeper());
-    let membership = tokio::spawn(node.clone().run());
+    }));
+    tokio::spawn(task::service(
+        "garbage collection",
+        node.clone().run_garbage_collector(Duration::MAX),
+    ));
+    tokio::spawn(task::service("erasure", node.clone().run_erasure_sweeper()));
+    let membership = tokio::spawn(task::background("membership", node.clone().run()));
     tracing::info!(name = %config.name, site = %config.site, listen = %config.listen, "node started");
     let watched_node = node.clone();
     let fatal_error = move || {

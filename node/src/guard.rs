@@ -13,6 +13,7 @@ use pacsvault_ports::{
     BoxFuture, auth_failures,
     env::{SharedEnv, blocking},
     peer::{ErrorCode, Peer, RequestError},
+    task,
 };
 use pacsvault_runtime::wall_now;
 use pacsvault_security::{checkpoint::Checkpoint, oidc::Verifier};
@@ -83,9 +84,13 @@ pub fn start(
             .map(|governance| governance.warnings())
             .unwrap_or_default()
     }));
-    env.spawn(Box::pin(governance.clone().run()));
+    env.spawn(task::service(
+        "retention and audit",
+        governance.clone().run(),
+    ));
     let listener_failures = auth_failures::process_counter();
-    env.spawn(Box::pin(
+    env.spawn(task::service(
+        "authentication failures",
         governance.clone().record_failures(listener_failures),
     ));
     Arc::new(Guard(governance))

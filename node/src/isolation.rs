@@ -3,7 +3,7 @@
 use std::{fs::File, sync::Arc};
 
 use anyhow::Context;
-use pacsvault_ports::{env::SharedEnv, peer::Peer};
+use pacsvault_ports::{env::SharedEnv, peer::Peer, task};
 use pacsvault_service::Node;
 use pacsvault_site::isolation::{Isolation, IsolationParts};
 use pacsvault_volume::{FileDisk, file_disk::FileDiskOptions};
@@ -30,6 +30,9 @@ pub fn start(
         replica: Box::new(move || node.replica()),
         journal_bytes_max: config.journal_bytes_max,
     });
-    env.spawn(Box::pin(isolation.clone().run()));
+    env.spawn(task::service(
+        "isolation detection",
+        isolation.clone().run(),
+    ));
     Ok(isolation)
 }

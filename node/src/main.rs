@@ -20,7 +20,10 @@ use pacsvault_node::{
     ok_to_stop, quarantine, recover_catalog, recover_quorum, rewind, threads, volume_watcher,
     volumes,
 };
-use pacsvault_ports::peer::{ErrorCode, RequestError};
+use pacsvault_ports::{
+    peer::{ErrorCode, RequestError},
+    task,
+};
 use pacsvault_runtime::{
     allocator::{Allocator, keep_freed_memory},
     log::{self, TraceExportLayer},
@@ -208,7 +211,7 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let filter = std::env::var("PACSVAULT_LOG").unwrap_or_else(|_| "info,openraft=warn".to_owned());
     let log_rate_limiter = log::install_subscriber(&filter, arguments.log_json, traces());
-    match start(&arguments, log_rate_limiter) {
+    match task::enter("main", || start(&arguments, log_rate_limiter)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error)
             if arguments.ok_to_stop
@@ -322,6 +325,7 @@ fn start(arguments: &Arguments, log_rate_limiter: log::LogRateLimiter) -> anyhow
         .enable_all()
         .thread_name("pacsvault")
         .build()?;
+    let supervision = pacsvault_runtime::supervise();
     if arguments.ok_to_stop {
         return runtime.block_on(ok_to_stop::wait_for_permission(
             &config,
@@ -335,8 +339,12 @@ fn start(arguments: &Arguments, log_rate_limiter: log::LogRateLimiter) -> anyhow
     if let Some(Command::RecoverCatalog(recover)) = &arguments.command {
         return runtime.block_on(recover.run(&config));
     }
-    runtime.spawn(log_rate_limiter.run_summaries());
+    runtime.spawn(task::service(
+        "log summaries",
+        log_rate_limiter.run_summaries(),
+    ));
     let exit_reason = runtime.block_on(daemon::run(config, arguments.config.clone()))?;
+    drop(supervision);
     // Wait at most `SHUTDOWN_TIMEOUT` for volumes that are still being opened. Opening is safe to
     // interrupt at any point.
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);

@@ -13,7 +13,7 @@ use std::{
 
 use anyhow::{Context, bail, ensure};
 use pacsvault_model::ids::{ClusterId, VolumeId};
-use pacsvault_ports::{env::SharedEnv, peer::Warning};
+use pacsvault_ports::{env::SharedEnv, peer::Warning, task};
 use pacsvault_runtime::files::{self, IfExists};
 use pacsvault_service::Node;
 use tokio::sync::watch;
@@ -66,7 +66,7 @@ impl VolumeWatcher {
         };
         thread::Builder::new()
             .name("volumes".to_owned())
-            .spawn(watch)
+            .spawn(|| task::enter("volume discovery", watch))
             .map(drop)
     }
 

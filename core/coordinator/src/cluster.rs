@@ -29,6 +29,7 @@ use pacsvault_ports::{
         Class, ErrorCode, Freshness, GetStatus, Lookup, Peer, PeerExt, Request, RequestError,
         Target, probe_link,
     },
+    task,
 };
 
 use crate::{
@@ -202,13 +203,14 @@ impl Cluster {
             {
                 state.is_refreshing_layout = true;
                 let cluster = self.clone();
-                self.env.spawn(Box::pin(async move {
-                    // A failure leaves the stale layout in place. That is safe, because the catalog
-                    // validates every commit against the current layout.
-                    let _ = cluster.refresh_layout().await;
-                    cluster.discover_leader().await;
-                    cluster.state().is_refreshing_layout = false;
-                }));
+                self.env
+                    .spawn(task::background("layout refresh", async move {
+                        // A failure leaves the stale layout in place. That is safe, because the catalog
+                        // validates every commit against the current layout.
+                        let _ = cluster.refresh_layout().await;
+                        cluster.discover_leader().await;
+                        cluster.state().is_refreshing_layout = false;
+                    }));
             }
             cached
         };
@@ -517,7 +519,7 @@ impl Cluster {
             let recovery = wait_for_recovery(Arc::downgrade(&self.catalog), node.id);
             let links = self.links.clone();
             let id = node.id;
-            self.env.spawn(Box::pin(async move {
+            self.env.spawn(task::background("node probe", async move {
                 recovery.await;
                 links.mark_up(id);
             }));

@@ -5,7 +5,7 @@
 //! point and check the state that remains.
 //!
 //! This file is compiled only with the `crash-injection` feature, which releases do not enable.
-//! Without the feature, the module contains only a [`point`] function that does nothing.
+//! Without the feature, the module contains only [`point`] and [`panic_point`], which do nothing.
 //!
 //! There are two ways to cause a crash:
 //!
@@ -65,11 +65,29 @@ struct AbortPlan {
     hits: AtomicU64,
 }
 
+impl AbortPlan {
+    /// Counts a hit of the point `name`, and returns whether it is the planned one.
+    fn is_due_at(&self, name: &str) -> bool {
+        self.name == name && self.hits.fetch_add(1, Ordering::Relaxed) + 1 == self.abort_on_hit
+    }
+}
+
 /// Marks a crash point. Call this immediately before a step that a crash can interrupt.
 #[inline]
 pub fn point(name: &'static str) {
     if MODE.load(Ordering::Relaxed) != OFF {
         on_point_reached(name);
+    }
+}
+
+/// Marks a place at which a test can cause a panic, with `PACSVAULT_PANIC_AT=name` or `name#N`.
+/// Each poll of a background task is such a place, and so is the path of each RPC that a node
+/// receives.
+pub fn panic_point(name: &str) {
+    static PLAN: OnceLock<Option<AbortPlan>> = OnceLock::new();
+    let plan = PLAN.get_or_init(|| parse_plan(&std::env::var("PACSVAULT_PANIC_AT").ok()?));
+    if plan.as_ref().is_some_and(|plan| plan.is_due_at(name)) {
+        panic!("injected by a test");
     }
 }
 
@@ -83,9 +101,7 @@ fn on_point_reached(name: &'static str) {
         let _ = MODE.compare_exchange(UNKNOWN, OFF, Ordering::Relaxed, Ordering::Relaxed);
         return;
     }
-    if let Some(plan) = plan.as_ref().filter(|plan| plan.name == name)
-        && plan.hits.fetch_add(1, Ordering::Relaxed) + 1 == plan.abort_on_hit
-    {
+    if plan.as_ref().is_some_and(|plan| plan.is_due_at(name)) {
         let mut stdout = std::io::stdout().lock();
         // If the write fails, the parent still sees the abort in the exit status.
         let _ = writeln!(stdout, "{CROSSED}{name}").and_then(|()| stdout.flush());

@@ -24,7 +24,8 @@ pub trait Env: Send + Sync + 'static {
     fn wall(&self) -> WallMillis;
     /// Resolves after `duration` of monotonic time.
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()>;
-    /// Spawns a task that runs until it completes or the node stops.
+    /// Spawns a task that runs until it completes or the node stops. [`crate::task`] determines the
+    /// effect of a panic in it.
     fn spawn(&self, task: BoxFuture<'static, ()>);
     /// Runs blocking work outside the async worker threads. The simulator runs the job in a single
     /// step, after a seeded delay.

@@ -22,6 +22,7 @@ pub mod links;
 pub mod peer;
 pub mod retry;
 pub mod stall;
+pub mod task;
 pub mod trace_context;
 pub mod worker;
 
@@ -34,4 +35,8 @@ pub mod crash {
     /// Marks a crash point. Call this immediately before a step that a crash can interrupt.
     #[inline]
     pub fn point(_name: &'static str) {}
+
+    /// Marks a place at which a test can cause a panic.
+    #[inline]
+    pub fn panic_point(_name: &str) {}
 }

@@ -1,5 +1,5 @@
 //! The production implementation of [`Env`] on Tokio, access to [`files`], [`dns`] and [`http`],
-//! and process-wide setup such as logging and the allocator.
+//! and process-wide setup such as logging, the panic hook and the allocator.
 //!
 //! Code that also runs in the simulator accesses clocks, tasks, threads and randomness only through
 //! [`Env`]. In production, [`TokioEnv`] provides them.
@@ -18,6 +18,7 @@ pub mod log;
 pub mod resources;
 #[cfg(feature = "simulated-time")]
 pub mod simulated;
+mod supervision;
 
 use std::{
     sync::Arc,
@@ -28,7 +29,10 @@ use pacsvault_model::ids::WallMillis;
 use pacsvault_ports::{
     BoxFuture,
     env::{Env, Job, MonoTime},
+    task,
 };
+
+pub use supervision::{Supervision, supervise};
 
 /// An [`Env`] that uses Tokio and the system clocks.
 pub struct TokioEnv {
@@ -91,11 +95,17 @@ impl Env for TokioEnv {
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
-        self.runtime.spawn(task);
+        match task::current() {
+            Some(name) => self.runtime.spawn(task::background(name, task)),
+            None => self.runtime.spawn(task),
+        };
     }
 
     fn run_blocking(&self, job: Job) {
-        self.runtime.spawn_blocking(job);
+        match task::current() {
+            Some(name) => self.runtime.spawn_blocking(move || task::enter(name, job)),
+            None => self.runtime.spawn_blocking(job),
+        };
     }
 
     fn random(&self) -> u64 {

@@ -240,6 +240,7 @@ pub(crate) async fn handle_call(
     connection_state: Arc<ConnectionState>,
     request: HttpRequest<Incoming>,
 ) -> Response<MeteredResponseBody<ResponseBody>> {
+    pacsvault_ports::crash::panic_point(request.uri().path());
     let call = Call::begin(
         request.uri().path(),
         request.headers(),

@@ -45,6 +45,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use pacsvault_model::ids::WallMillis;
 use pacsvault_ports::{
     peer::{CALL_DURATION_MAX, Class, ErrorCode, RequestError},
+    task,
     trace_context::{current_actor, current_request_id},
 };
 use pacsvault_security::{
@@ -276,14 +277,14 @@ impl Link {
     /// Connects in a background task, which updates the state even if every caller has stopped
     /// waiting.
     fn dial(self: Arc<Self>) -> Dial {
-        let task = tokio::spawn(async move {
+        let task = tokio::spawn(task::background("connection setup", async move {
             let result = self.connect().await;
             *self.state() = match &result {
                 Ok(connection) => State::Open(connection.clone()),
                 Err(_) => State::Idle,
             };
             result
-        });
+        }));
         async move {
             task.await
                 .unwrap_or_else(|error| Err(unreachable_error("the node", &error.to_string())))

@@ -1,7 +1,7 @@
 //! The DICOMweb routes, and the middleware that authenticates requests and applies the cross-origin
 //! policy.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::{
     Router,
@@ -35,6 +35,7 @@ use crate::{
     isolation::{STALE_NOTICE, Staleness},
 };
 
+const KEYRING_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The size limit for forms.
 const FORM_BYTES_MAX: usize = 4 << 10;
 
@@ -231,12 +232,21 @@ pub async fn serve(
 ) -> anyhow::Result<()> {
     let port = web.listen.port();
     let client = &gateway.client;
+    // A gateway can start while its key provider is unavailable.
+    let keyring = loop {
+        match client.coordinator().keyring() {
+            Ok(keyring) => break keyring,
+            Err(error) => tracing::warn!(%error, "the DICOMweb endpoint is waiting for the keys"),
+        }
+        if tokio::time::timeout(KEYRING_POLL_INTERVAL, gateway.stopped())
+            .await
+            .is_ok()
+        {
+            return Ok(());
+        }
+    };
     // Every gateway that can serve the tenant has this key, and can therefore resume a session.
-    let session_key = client
-        .coordinator()
-        .keyring()?
-        .session_key(gateway.tenant())
-        .ok();
+    let session_key = keyring.session_key(gateway.tenant()).ok();
     let session_key = session_key.as_ref().map(|key| key.expose());
     let application = Application {
         authenticator: HttpAuthenticator::new(Interface::Web, web.access.clone(), session_key)?,

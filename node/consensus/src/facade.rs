@@ -19,7 +19,6 @@ use std::{
 
 use bytes::Bytes;
 use openraft::{AsyncRuntime, Raft, ServerState};
-use openraft_rt_tokio::TokioRuntime;
 use pacsvault_model::{
     catalog::{Outcome, View, erasure::ErasurePoint, staged::StagedCommits},
     config::ClusterConfig,
@@ -34,6 +33,7 @@ use pacsvault_ports::{
     env::{SharedEnv, blocking, tick, timeout},
     kv::{CheckpointFile, Kv},
     peer::{Class, ErrorCode, Freshness, Peer, RequestError},
+    task,
 };
 use tokio::sync::mpsc;
 
@@ -54,6 +54,7 @@ use crate::{
     raft_network::ClientFactory,
     replacement,
     replica::{Replica, Status},
+    runtime::TokioRuntime,
     scrub::Scrubber,
     server::Server,
     state::{State, StateMachine, stopped},
@@ -179,7 +180,6 @@ async fn start_on<R: AsyncRuntime>(
         linger,
         follows_clock_jumps: options.follows_clock_jumps,
     };
-    env.spawn(Box::pin(batcher.run()));
     let server = Arc::new(Server::new(raft.clone(), net.clone()));
     let inner = Arc::new(LocalReplica {
         options,
@@ -193,35 +193,59 @@ async fn start_on<R: AsyncRuntime>(
         autopilot_report: Mutex::default(),
         replacement: Mutex::default(),
     });
-    env.spawn(Box::pin(isolation::run(Arc::downgrade(&inner))));
-    env.spawn(storage.detect_stalls());
+    let weak_replica = Arc::downgrade(&inner);
+    let is_stopped = move || {
+        weak_replica.upgrade().is_none_or(|replica| {
+            replica.stopped.load(Ordering::SeqCst) || replica.ensure_running().is_err()
+        })
+    };
+    env.spawn(task::service_until(
+        "proposal batching",
+        is_stopped.clone(),
+        batcher.run(),
+    ));
+    env.spawn(task::background(
+        "leader link checks",
+        isolation::run(Arc::downgrade(&inner)),
+    ));
+    env.spawn(task::background(
+        "catalog stall detection",
+        storage.detect_stalls(),
+    ));
     let scrubber = Scrubber {
         replica: Arc::downgrade(&inner),
         observations: storage.observations.clone(),
         env: env.clone(),
     };
-    env.spawn(Box::pin(scrubber.run()));
+    env.spawn(task::background("catalog scrubbing", scrubber.run()));
     if let Some(quarantine) = inner.options.quarantine.clone() {
         let observations = storage.observations.clone();
-        env.spawn(Box::pin(replacement::run(
-            Arc::downgrade(&inner),
-            observations,
-            quarantine,
-        )));
+        env.spawn(task::service_until(
+            "replica replacement",
+            is_stopped.clone(),
+            replacement::run(Arc::downgrade(&inner), observations, quarantine),
+        ));
     }
     if let Some(history) = &inner.options.history {
         let interval = history.upkeep_interval();
-        env.spawn(Box::pin(maintain_history(
-            Arc::downgrade(&inner),
-            env.clone(),
-            interval,
-        )));
+        env.spawn(task::service_until(
+            "catalog history",
+            is_stopped.clone(),
+            maintain_history(Arc::downgrade(&inner), env.clone(), interval),
+        ));
     }
     if inner.options.autopilot {
-        env.spawn(Box::pin(autopilot::run(Arc::downgrade(&inner))));
+        env.spawn(task::service_until(
+            "autopilot",
+            is_stopped,
+            autopilot::run(Arc::downgrade(&inner)),
+        ));
     }
     match participation {
-        Participation::Active => env.spawn(Box::pin(handshake::run(inner.clone()))),
+        Participation::Active => env.spawn(task::background(
+            "startup handshake",
+            handshake::run(inner.clone()),
+        )),
         Participation::Retired { .. } | Participation::ResetPending => {
             inner.net.log.close("this replica was rolled back")
         }

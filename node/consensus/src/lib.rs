@@ -61,6 +61,7 @@ mod replicate;
 pub mod rescue;
 pub mod rewind;
 mod rows;
+mod runtime;
 mod scrub;
 mod server;
 mod snapshot;
@@ -74,8 +75,8 @@ pub mod voters;
 
 pub use error::Error;
 pub use facade::{Consensus, start, start_with_log_env};
-pub use openraft_rt_tokio::TokioRuntime;
 pub use options::Options;
 pub use quarantine::Quarantine;
 pub use replica::{ClockOffset, MemberStatus, Replica, ReplicationState, Status, StorageStatus};
+pub use runtime::TokioRuntime;
 pub use types::{Member, Types};

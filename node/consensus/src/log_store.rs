@@ -57,6 +57,7 @@ use pacsvault_ports::{
     crash,
     env::{MonoTime, SharedEnv, blocking},
     kv::{Batch, Change, Durability, Kv, KvError, RemovalCheck, RewriteError},
+    task,
 };
 
 use crate::{
@@ -434,12 +435,14 @@ impl LogStore {
         drop(inner);
         let log = Arc::downgrade(&self.shared);
         let timer = self.shared.env.sleep(COMMITTED_LINGER);
-        self.shared.env.spawn(Box::pin(async move {
-            timer.await;
-            let Some(shared) = log.upgrade() else { return };
-            shared.lock().lingering = false;
-            Self { shared }.start_drain();
-        }));
+        self.shared
+            .env
+            .spawn(task::background("Raft log", async move {
+                timer.await;
+                let Some(shared) = log.upgrade() else { return };
+                shared.lock().lingering = false;
+                Self { shared }.start_drain();
+            }));
     }
 
     /// Starts a job that writes the queue, unless one is already running.
@@ -452,7 +455,7 @@ impl LogStore {
             let shared = self.shared.clone();
             self.shared
                 .env
-                .run_blocking(Box::new(move || shared.drain()));
+                .run_blocking(Box::new(move || task::enter("Raft log", || shared.drain())));
         }
     }
 

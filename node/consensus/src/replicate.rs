@@ -332,9 +332,9 @@ impl<R: AsyncRuntime> Pipeline<R> {
 mod tests {
     use std::sync::{Arc, Mutex};
 
+    use crate::TokioRuntime;
     use bytes::Bytes;
     use openraft::network::RaftNetworkFactory;
-    use openraft_rt_tokio::TokioRuntime;
     use pacsvault_ports::peer::{Peer, Reply, Request, Target};
 
     use super::*;

@@ -25,6 +25,7 @@ use pacsvault_ports::{
     env::timeout,
     kv::RewriteError,
     peer::{Class, ErrorCode, RequestError, Target},
+    task,
 };
 
 use crate::{
@@ -374,13 +375,10 @@ impl<R: AsyncRuntime> Server<R> {
         });
         drop(slot);
         let server = self.clone();
-        self.net.env.spawn(Box::pin(server.fetch(
-            generation,
-            offer.id,
-            vote,
-            meta,
-            sender.target(),
-        )));
+        self.net.env.spawn(task::background(
+            "snapshot download",
+            server.fetch(generation, offer.id, vote, meta, sender.target()),
+        ));
         Ok(OfferReply::default())
     }
 

@@ -5,11 +5,11 @@
 
 use std::{any::Any, sync::Arc};
 
+use crate::TokioRuntime;
 use openraft::{
     StorageError,
     testing::log::{StoreBuilder, Suite},
 };
-use openraft_rt_tokio::TokioRuntime;
 use pacsvault_ports::{env::SharedEnv, kv::Kv};
 
 use crate::{

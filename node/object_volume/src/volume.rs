@@ -31,6 +31,7 @@ use pacsvault_ports::{
     BoxFuture,
     env::{SharedEnv, blocking},
     peer::{ErrorCode, ShardData, VolumeStatus, Warning},
+    task,
 };
 use pacsvault_volume::{Error, Purpose, ShardVolume, VerifiedShard, format::check_shard_data};
 
@@ -148,33 +149,34 @@ impl ObjectVolume {
             pending_deletions: Mutex::default(),
         });
         let weak_shared = Arc::downgrade(&shared);
-        env.clone().spawn(Box::pin(async move {
-            let mut next_check_at = Duration::ZERO;
-            while let Some(shared) = weak_shared.upgrade() {
-                let interval = shared.options.check_interval;
-                let is_suspected = {
-                    let condition = shared.client.condition();
-                    condition.needs_check && condition.access == Some(Ok(()))
-                };
-                if is_suspected || env.now().0 >= next_check_at {
-                    let pause = match shared.check_access().await {
-                        Ok(()) => interval,
-                        Err(_) => interval.min(RECHECK_INTERVAL),
+        env.clone()
+            .spawn(task::background("object store checks", async move {
+                let mut next_check_at = Duration::ZERO;
+                while let Some(shared) = weak_shared.upgrade() {
+                    let interval = shared.options.check_interval;
+                    let is_suspected = {
+                        let condition = shared.client.condition();
+                        condition.needs_check && condition.access == Some(Ok(()))
                     };
-                    let rejects_uploads = shared.client.condition().upload_failure.is_some();
-                    if rejects_uploads {
-                        // Success clears the failure.
-                        drop(shared.probe_upload().await);
+                    if is_suspected || env.now().0 >= next_check_at {
+                        let pause = match shared.check_access().await {
+                            Ok(()) => interval,
+                            Err(_) => interval.min(RECHECK_INTERVAL),
+                        };
+                        let rejects_uploads = shared.client.condition().upload_failure.is_some();
+                        if rejects_uploads {
+                            // Success clears the failure.
+                            drop(shared.probe_upload().await);
+                        }
+                        shared.save_egress().await;
+                        // The failures of these requests must not cause another check immediately.
+                        shared.client.condition().needs_check = false;
+                        next_check_at = env.now().0 + pause;
                     }
-                    shared.save_egress().await;
-                    // The failures of these requests must not cause another check immediately.
-                    shared.client.condition().needs_check = false;
-                    next_check_at = env.now().0 + pause;
+                    drop(shared);
+                    env.sleep(interval.min(MONITOR_INTERVAL)).await;
                 }
-                drop(shared);
-                env.sleep(interval.min(MONITOR_INTERVAL)).await;
-            }
-        }));
+            }));
         Self(shared)
     }
 }

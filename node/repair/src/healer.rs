@@ -10,6 +10,7 @@ use pacsvault_model::ids::{Incarnation, NodeName, SiteName};
 use pacsvault_ports::{
     env::SharedEnv,
     peer::{Peer, Target},
+    task,
 };
 
 use crate::{
@@ -144,11 +145,11 @@ impl Healer {
     /// Runs all background loops until the node stops.
     pub async fn run(self: Arc<Self>) {
         futures::join!(
-            self.heartbeats.clone().run(),
-            self.failure_detector.run(),
-            self.commit_resolver.run(),
-            self.scheduler.clone().run(),
-            self.capacity.run(),
+            task::service("heartbeats", self.heartbeats.clone().run()),
+            task::service("failure detection", self.failure_detector.run()),
+            task::service("staged commits", self.commit_resolver.run()),
+            task::service("repair", self.scheduler.clone().run()),
+            task::service("capacity", self.capacity.run()),
         );
     }
 

@@ -7,7 +7,10 @@ use pacsvault_model::{
     origin::Principal,
     wire::v1,
 };
-use pacsvault_ports::peer::{Class, ErrorCode, PeerExt, RequestError, Target, Warning};
+use pacsvault_ports::{
+    peer::{Class, ErrorCode, PeerExt, RequestError, Target, Warning},
+    task,
+};
 
 use crate::{context::RewriterParts, pacing::transfer_time, scheduler::Scheduler, worker::Worker};
 
@@ -27,7 +30,10 @@ impl Rewriter {
         let parts = Arc::new(parts);
         let worker = Arc::new(Worker::new(parts.clone()));
         let scheduler = Arc::new(Scheduler::new(parts.clone(), worker.reencoder()));
-        parts.env.spawn(Box::pin(scheduler.clone().run()));
+        parts.env.spawn(task::service(
+            "packing and tiering",
+            scheduler.clone().run(),
+        ));
         Arc::new(Self {
             worker,
             scheduler,

@@ -31,6 +31,7 @@ use pacsvault_ports::{
     BoxFuture,
     env::{SharedEnv, blocking, tick, timeout},
     peer::{Class, ErrorCode, Find, FindPage, Freshness, RequestError, Search},
+    task,
 };
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 
@@ -189,7 +190,8 @@ impl SearchDatabase {
             (indexed < monitored_replica.status().applied).then_some(indexed)
         };
         let monitoring = self.monitor.clone().run(self.env.clone(), behind_at);
-        self.env.spawn(Box::pin(monitoring));
+        self.env
+            .spawn(task::service("search stall detection", monitoring));
         // A new node may be about to receive a snapshot, which a build indexes much faster than updates.
         while replica.status().applied == LogIndex(0) {
             self.has_joined.store(true, Ordering::Relaxed);

@@ -29,6 +29,7 @@ use pacsvault_model::{
 use pacsvault_ports::{
     env::SharedEnv,
     peer::{ErrorCode, Freshness, VolumeStatus, Warning},
+    task,
 };
 use pacsvault_volume::ShardVolume;
 
@@ -373,11 +374,12 @@ impl LocalVolumes {
         tracing::error!(%volume, reason, "volume failed; fencing it");
         pacsvault_model::sometimes!("recovery: failed volume fenced through the log");
         let volumes = self.clone();
-        self.env.spawn(Box::pin(async move {
-            while !volumes.try_fence(volume).await {
-                volumes.env.sleep(FENCE_RETRY_INTERVAL).await;
-            }
-        }));
+        self.env
+            .spawn(task::background("volume fencing", async move {
+                while !volumes.try_fence(volume).await {
+                    volumes.env.sleep(FENCE_RETRY_INTERVAL).await;
+                }
+            }));
     }
 
     /// Makes one attempt to fence the volume. Returns `false` if the attempt must be retried.

@@ -37,6 +37,7 @@ use pacsvault_ports::{
     env::{MonoTime, SharedEnv, blocking, timeout},
     peer::{ShardData, VolumeStatus},
     stall::StallDetector,
+    task,
 };
 use tokio::sync::Semaphore;
 
@@ -492,9 +493,9 @@ impl Volume {
             shared: self.shared.clone(),
             is_claimed: true,
         };
-        self.shared
-            .env
-            .run_blocking(Box::new(move || drain_queue(slot)));
+        self.shared.env.run_blocking(Box::new(move || {
+            task::enter("volume writer", || drain_queue(slot))
+        }));
     }
 }
 

@@ -1,13 +1,19 @@
-//! Tests planned starts and stops: the health probes during startup, and the disruption lease that
-//! lets only one node stop at a time.
+//! Tests starts and stops: the health probes during startup, the disruption lease that lets only
+//! one node stop at a time, and the effect of a panic.
 
-use std::{process::Command, time::Duration};
+use std::{
+    fs,
+    process::Command,
+    thread,
+    time::{Duration, Instant},
+};
 
 use anyhow::ensure;
 use pacsvault_model::health::report::{StopDecision, StopRequest};
 use pacsvault_ports::peer::{Reply, Request};
 use pacsvault_testkit::{
-    Operator, TestCluster, WAIT_TIMEOUT, disk::FreezableDisk, scenario::FAST_HEALING_CONFIG,
+    Operator, TestCluster, WAIT_TIMEOUT, assertions::ensure_contains, disk::FreezableDisk,
+    scenario::FAST_HEALING_CONFIG,
 };
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
@@ -42,6 +48,45 @@ fn liveness_probe_succeeds_while_volumes_open() -> anyhow::Result<()> {
         );
         ensure!(cluster.probe(&name, "/livez")?.0 == 200);
         Ok(())
+    })
+}
+
+#[test]
+fn panic_stops_a_node_only_in_a_background_task() -> anyhow::Result<()> {
+    TestCluster::start(TMP, 1, 1)?.run(|cluster| {
+        let log_path = cluster.processes.nodes[0].log_path.clone();
+        let restart = |cluster: &mut TestCluster, panic_at: &str| {
+            cluster.processes.kill(|_| true)?;
+            cluster.processes.nodes[0].environment =
+                vec![("PACSVAULT_PANIC_AT".to_owned(), panic_at.to_owned())];
+            cluster.processes.start(|_| true)
+        };
+
+        restart(cluster, "/pacsvault.admin.v1.Admin/Status")?;
+        cluster.processes.wait_until_ready()?;
+        ensure_contains(
+            &fs::read_to_string(&log_path)?,
+            &["a request failed because of a bug"],
+        )?;
+        ensure!(cluster.processes.reap()?.is_empty());
+
+        restart(cluster, "repair#3")?;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
+        let exit_status = loop {
+            if let Some((_, status)) = cluster.processes.reap()?.pop() {
+                break status;
+            }
+            ensure!(Instant::now() < deadline, "the node is still running");
+            thread::sleep(Duration::from_millis(100));
+        };
+        ensure!(exit_status.code() == Some(70), "{exit_status}");
+        ensure_contains(
+            &fs::read_to_string(&log_path)?,
+            &["a background task failed", "task=\"repair\""],
+        )?;
+
+        restart(cluster, "")?;
+        cluster.processes.wait_until_ready()
     })
 }
 

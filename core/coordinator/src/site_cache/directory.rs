@@ -19,6 +19,7 @@ use pacsvault_ports::{
     BoxFuture,
     env::SharedEnv,
     peer::{Peer, PeerExt, ProbeCache},
+    task,
     trace_context::TraceContext,
 };
 
@@ -96,8 +97,9 @@ impl Directory {
         let (sender, receiver) = oneshot::channel::<()>();
         let directory = self.clone();
         let node = node.clone();
-        self.env
-            .spawn(Box::pin(TraceContext::default().attach(async move {
+        self.env.spawn(task::background(
+            "site cache probe",
+            TraceContext::default().attach(async move {
                 let target = rpc_target(&node);
                 let response = directory
                     .peer
@@ -110,7 +112,8 @@ impl Directory {
                     entry.has_cache = response.ok().map(|response| response.enabled);
                 }
                 drop(sender);
-            })));
+            }),
+        ));
         let timer = self.env.sleep(wait_max);
         let wait: BoxFuture<'static, ()> = Box::pin(async move {
             select(receiver, timer).await;

@@ -12,6 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pacsvault_ports::task;
 use tokio::{sync::watch, time::timeout};
 
 /// The maximum number of names. Beyond it, the least recently used name is forgotten.
@@ -212,10 +213,10 @@ impl State {
     }
 }
 
-fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<()> {
+fn spawn(name: &'static str, run: impl FnOnce() + Send + 'static) -> io::Result<()> {
     thread::Builder::new()
         .name(name.to_owned())
-        .spawn(run)
+        .spawn(move || task::enter(name, run))
         .map(drop)
 }
 

@@ -13,6 +13,7 @@ use std::{
 
 use pacsvault_dicom::ae_title::validate_ae_title;
 use pacsvault_dimse::connect::Destination;
+use pacsvault_ports::task;
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep},
@@ -84,12 +85,12 @@ impl Pool {
         self.expiry_task.get_or_init(|| {
             let idle = self.idle.clone();
             let mut task = JoinSet::new();
-            task.spawn(async move {
+            task.spawn(task::service("association expiry", async move {
                 loop {
                     sleep(IDLE_TIMEOUT).await;
                     release_older_than(&idle, IDLE_TIMEOUT).await;
                 }
-            });
+            }));
             task
         });
     }

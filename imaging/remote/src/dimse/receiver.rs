@@ -23,6 +23,7 @@ use pacsvault_dimse::{
     find_options::FindOptions,
 };
 use pacsvault_net::{limiter::PENDING_TIMEOUT, tls};
+use pacsvault_ports::task;
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
     net::{TcpListener, TcpStream, lookup_host},
@@ -84,7 +85,10 @@ impl Receiver {
             last_failure: Mutex::default(),
         });
         let mut task = JoinSet::new();
-        task.spawn(acceptor.clone().listen(listener));
+        task.spawn(task::service(
+            "C-MOVE receiver",
+            acceptor.clone().listen(listener),
+        ));
         Ok(Self {
             acceptor,
             _listener_task: task,

@@ -37,6 +37,7 @@ use pacsvault_ports::{
     client_load::ClientLoad,
     env::{SharedEnv, tick},
     peer::RequestError,
+    task,
 };
 use pacsvault_volume::ShardVolume;
 
@@ -124,7 +125,8 @@ impl Maintenance {
     /// Starts all tasks. They run until the node stops.
     pub fn start(&self) {
         self.volumes.ids().for_each(|id| self.start_volume(id));
-        self.env.spawn(Box::pin(self.damage.clone().run()));
+        self.env
+            .spawn(task::service("damage reports", self.damage.clone().run()));
     }
 
     /// Starts the maintenance of another volume.
@@ -150,24 +152,30 @@ impl Maintenance {
         if tasks.contains_key(&id) {
             return;
         }
-        let mut spawn = |task: BoxFuture<'static, ()>| {
+        let mut spawn = |name, task: BoxFuture<'static, ()>| {
             let (task, handle) = abortable(task);
             tasks.entry(id).or_default().push(handle);
-            self.env.spawn(Box::pin(task.map(drop)));
+            self.env.spawn(task::background(name, task.map(drop)));
         };
-        spawn(Box::pin(self.scrubber.clone().run(id)));
-        spawn(Box::pin(self.reconciler.clone().run(id)));
-        spawn(Box::pin(self.compactor.clone().run(id)));
-        spawn(Box::pin(monitor_free_space(
-            self.env.clone(),
-            self.volumes.clone(),
-            id,
-        )));
+        spawn("scrubbing", Box::pin(self.scrubber.clone().run(id)));
+        spawn("reconciliation", Box::pin(self.reconciler.clone().run(id)));
+        spawn("compaction", Box::pin(self.compactor.clone().run(id)));
+        spawn(
+            "free space checks",
+            Box::pin(monitor_free_space(
+                self.env.clone(),
+                self.volumes.clone(),
+                id,
+            )),
+        );
         if let Some(managed) = self.volumes.get(id)
             && let Some(disk) = managed.volume.as_disk()
         {
             let volumes = self.volumes.clone();
-            spawn(disk.detect_stalls(move || volumes.is_healthy(id)));
+            spawn(
+                "volume stall detection",
+                disk.detect_stalls(move || volumes.is_healthy(id)),
+            );
         }
     }
 

@@ -24,6 +24,7 @@ use pacsvault_ports::{
     BoxFuture,
     env::{SharedEnv, tick},
     peer::{Freshness, NodeStatus, Peer, RequestError},
+    task,
 };
 use pacsvault_repair::lease::BadLinks;
 
@@ -103,7 +104,8 @@ impl HealthMonitor {
             name: self.identity.name.clone(),
             replica: replica.clone(),
         });
-        self.env.spawn(Box::pin(prober.clone().run(catalog)));
+        self.env
+            .spawn(task::service("network probes", prober.clone().run(catalog)));
         loop {
             tick(self.env.as_ref(), options.interval).await;
             let status = replica.status();

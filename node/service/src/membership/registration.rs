@@ -18,6 +18,7 @@ use pacsvault_model::{
 use pacsvault_ports::{
     env::{SharedEnv, tick},
     peer::{Class, ErrorCode, Freshness, GetStatus, Peer, PeerExt, RequestError, Target},
+    task,
 };
 
 use crate::{identity::MemberIdentity, slots::ReplicaSlot, volumes::LocalVolumes};
@@ -95,10 +96,10 @@ impl Registrar {
     /// Registers this node, and then starts a task that keeps the registration up to date.
     pub(crate) async fn register(self: &Arc<Self>) {
         self.register_with_retry().await;
-        self.env.spawn(Box::pin(maintain_registration(
-            self.env.clone(),
-            Arc::downgrade(self),
-        )));
+        self.env.spawn(task::background(
+            "registration",
+            maintain_registration(self.env.clone(), Arc::downgrade(self)),
+        ));
     }
 
     /// Registers this node through `seeds`, and learns which members are at those addresses.

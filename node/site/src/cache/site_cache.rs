@@ -25,6 +25,7 @@ use pacsvault_ports::{
         Class, ErrorCode, GetShard, OfferShards, ReportStudyUse, RequestError, ShardData, Warning,
         parse_study,
     },
+    task,
     worker::{self, Worker, WorkerState},
 };
 
@@ -97,7 +98,10 @@ impl SiteCache {
             misses: AtomicU64::new(0),
         });
         cache.count_reads(0, 0);
-        cache.host.env.spawn(Box::pin(cache.clone().run()));
+        cache
+            .host
+            .env
+            .spawn(task::service("site cache", cache.clone().run()));
         cache
     }
 

@@ -19,6 +19,7 @@ use pacsvault_model::ids::Digest;
 use pacsvault_ports::{
     env::SharedEnv,
     peer::{Class, ErrorCode, RequestError},
+    task,
 };
 
 use crate::isolation::{
@@ -110,7 +111,10 @@ impl Journal {
             std::mem::replace(&mut state.is_writing, true)
         };
         if !was_writing {
-            self.env.spawn(Box::pin(self.clone().write_pending()));
+            self.env.spawn(task::background(
+                "audit journal",
+                self.clone().write_pending(),
+            ));
         }
         response
             .await
