@@ -179,10 +179,6 @@ const BOUNDS: &[(&str, DetectionBound)] = &[
         in_isolation_trial("is not recorded"),
     ),
     (
-        "queue-acks-before-sync",
-        in_isolation_trial("a queued instance is lost"),
-    ),
-    (
         "activation-below-target",
         while_packing("activated below its durability target"),
     ),

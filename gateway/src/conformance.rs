@@ -38,7 +38,7 @@ const STORE_STATUSES: &[StatusRow] = &[
     (
         status::SUCCESS,
         "Success",
-        "The instance is durably stored, or is queued in an isolated site (see section 3.4).",
+        "The instance is durably stored.",
     ),
     (
         status::DATA_SET_MISMATCH,

@@ -26,7 +26,6 @@ pub async fn run(gateway: Arc<Gateway>, path: PathBuf) {
         let path = path.clone();
         let check = move || {
             let mut warnings = Vec::from_iter(check_config(&path, &checked.host));
-            warnings.extend(check_peers(&checked));
             warnings.extend(checked.host.tls_settings().filter_map(check_certificate));
             warnings
         };
@@ -53,29 +52,6 @@ fn check_config(path: &Path, current: &Config) -> Option<Warning> {
         path.display()
     );
     Some(Warning::new(ErrorCode::InvalidConfig, text, action))
-}
-
-/// Reports a peer setting that this host cannot honor, and whose absence only an outage would reveal.
-fn check_peers(gateway: &Gateway) -> Option<Warning> {
-    gateway
-        .host
-        .dicom
-        .listen
-        .or(gateway.host.dicom.listen_tls)?;
-    let config = gateway.config();
-    let peer = config
-        .peers
-        .values()
-        .find(|peer| peer.store_and_forward && !gateway.can_queue_for(peer))?;
-    let text = format!(
-        "peer {} has store_and_forward, but this gateway has no site",
-        peer.ae_title
-    );
-    Some(Warning::new(
-        ErrorCode::InvalidConfig,
-        text,
-        "set cluster.site, and restart the gateway",
-    ))
 }
 
 /// Checks the certificate of an endpoint, which the gateway loads again for each connection.

@@ -104,11 +104,6 @@ impl Gateway {
             .is_ok_and(|keyring| keyring.check_tenant(tenant).is_err())
     }
 
-    /// Store-and-forward needs the nodes of the gateway's own site.
-    pub(crate) fn can_queue_for(&self, peer: &Peer) -> bool {
-        peer.store_and_forward && self.host.cluster.site.is_some()
-    }
-
     /// Lets the readiness check pass. Call it once the listeners are open.
     pub fn mark_started(&self) {
         self.phase.send_replace(Phase::Serving);

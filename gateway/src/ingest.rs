@@ -1,5 +1,5 @@
-//! Passes an instance from C-STORE, STOW-RS or the queue to [`pacsvault_imaging::accept`], and adds
-//! the gateway's admission control, instance index and metrics.
+//! Passes an instance from C-STORE or STOW-RS to [`pacsvault_imaging::accept`], and adds the
+//! gateway's admission control, instance index and metrics.
 
 use std::{io, sync::Arc};
 
@@ -9,10 +9,7 @@ use pacsvault_client::{gateway::for_client, outgoing::FileStream, v1};
 use pacsvault_dicom::{Attribute, transfer_syntax::EXPLICIT_LITTLE, validation::AffectedSop};
 pub use pacsvault_imaging::accept::{AcceptError, Accepted};
 use pacsvault_imaging::accept::{Incoming, Route, Sender};
-use pacsvault_model::{
-    config::Peer,
-    ids::{Uid, WallMillis},
-};
+use pacsvault_model::{config::Peer, ids::Uid};
 use tokio::sync::Mutex;
 
 use crate::{convert, gateway::Gateway, instance_index::EntryBuilder};
@@ -29,8 +26,6 @@ pub struct IngestOptions<'a> {
     pub default_issuer: &'a str,
     /// Whether the gateway accepts rejection notes. The cluster also applies the access policy.
     pub may_reject: bool,
-    /// For a forwarded instance, the value of `PutHeader::started_at`.
-    pub started_at: Option<WallMillis>,
 }
 
 /// Stores the DICOM file that `file` yields, and adds its entry to the instance index.
@@ -69,17 +64,8 @@ pub async fn ingest(
         )));
     }
 
-    let isolation = gateway.client.coordinator().isolation();
-    let should_queue = || gateway.can_queue_for(peer) && isolation.current().is_some();
-    let admission = if should_queue() {
-        Ok(())
-    } else {
-        gateway.monitor.admit_write().await
-    };
-    // A gateway that has just started detects the isolation while the write waits.
-    let result = match admission {
-        _ if should_queue() => enqueue(gateway, incoming, peer).await,
-        Ok(()) => store(gateway, incoming, peer, options.started_at).await,
+    let result = match gateway.monitor.admit_write().await {
+        Ok(()) => store(gateway, incoming, peer).await,
         Err(error) => Err(AcceptError::Cluster(
             Box::new(incoming.header().clone()),
             error,
@@ -95,7 +81,6 @@ async fn store(
     gateway: &Gateway,
     incoming: Incoming,
     peer: &Peer,
-    started_at: Option<WallMillis>,
 ) -> Result<Accepted, AcceptError> {
     let data_set = incoming.data_set();
     let builder = Arc::new(Mutex::new(Some(EntryBuilder::new(
@@ -114,13 +99,10 @@ async fn store(
     });
     let accepted = incoming
         .with_transcoder(decode)
-        .accept(&gateway.client, Route::Store { started_at })
+        .accept(&gateway.client, Route::Store)
         .await?;
-    if let Some(output) = accepted
-        .output
-        .as_ref()
-        .filter(|output| !accepted.is_equivalent && output.receipt.key.is_instance())
-    {
+    let output = &accepted.output;
+    if !accepted.is_equivalent && output.receipt.key.is_instance() {
         let builder = builder.lock().await.take();
         // If no entry can be built now, the first request for the metadata tries again.
         if let Some(builder) = builder
@@ -148,18 +130,4 @@ fn decode(
             .await
             .map_err(io::Error::other)
     })
-}
-
-async fn enqueue(
-    gateway: &Gateway,
-    incoming: Incoming,
-    peer: &Peer,
-) -> Result<Accepted, AcceptError> {
-    let ae_title = peer.ae_title.clone();
-    let accepted = incoming
-        .accept(&gateway.client, Route::Queue { ae_title })
-        .await?;
-    metrics::counter!("pacsvault_gateway_queued_instances_total", "peer" => peer.ae_title.clone())
-        .increment(1);
-    Ok(accepted)
 }

@@ -16,8 +16,7 @@
 //!
 //! - The gateway has no persistent state, so several gateways can serve one AE title and any of
 //!   them can stop.
-//! - It reports an instance as stored or committed only after the cluster has confirmed it. The
-//!   exception is C-STORE with store-and-forward, which only the nodes of an isolated site confirm.
+//! - It reports an instance as stored or committed only after the cluster has confirmed it.
 //! - Data is stored exactly as it was received.
 //! - A slow peer does not block other peers.
 
@@ -30,7 +29,6 @@ pub mod dicomweb;
 pub mod dimse;
 pub mod edited_metadata;
 pub mod file_checks;
-pub mod forwarding;
 pub mod frame_layout;
 pub mod gateway;
 pub mod hl7;
@@ -52,7 +50,4 @@ pub mod unreadable;
 mod viewers;
 pub mod weak_settings;
 
-use pacsvault_imaging::{
-    open::{listing, retrieval},
-    queued,
-};
+use pacsvault_imaging::open::{listing, retrieval};

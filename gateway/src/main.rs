@@ -7,7 +7,7 @@ use clap::Parser;
 use pacsvault_client::{Client, Mode};
 use pacsvault_coordinator::isolation;
 use pacsvault_gateway::{
-    auth_failures, config::Config, conformance, convert, dicomweb, dimse, file_checks, forwarding,
+    auth_failures, config::Config, conformance, convert, dicomweb, dimse, file_checks,
     gateway::Gateway, hl7, memory_limit, monitoring, outage, shutdown, tasks, weak_settings,
 };
 use pacsvault_gateway_s3 as s3;
@@ -318,7 +318,6 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
         maintenance_gateway.run_maintenance().await
     }));
     tokio::spawn(task::service("storage commitment", reporter.run()));
-    tokio::spawn(forwarding::run(gateway.clone()));
     tokio::spawn(task::service(
         "weak settings",
         weak_settings::report_periodically(gateway.clone()),

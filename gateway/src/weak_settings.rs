@@ -147,15 +147,6 @@ fn check_peers(found: &mut WeakSettings, config: &ClusterConfig) {
             "run `pacsvault gateway peer add` for each system, and unset dicom.default_allow",
         );
     }
-    if let Some(peers) = peers_where(config, |peer| peer.store_and_forward) {
-        found.add(
-            Severity::Low,
-            "dicom-store-and-forward",
-            &format!("during an isolation, C-STORE succeeds with copies in one site for: {peers}"),
-            "make each peer keep its instances until storage commitment, or remove its \
-             store_and_forward setting",
-        );
-    }
     let lacks_certificate = |peer: &Peer| !peer.allow.is_empty() && !peer.requires_certificate();
     let has_any_address = |peer: &Peer| peer.source_addresses.is_unrestricted();
     if let Some(peers) = peers_where(config, |peer| {
@@ -280,7 +271,7 @@ mod tests {
             "dicom": {"default_allow": "store"},
             "s3": {"allow_signature_v2": true},
             "peers": {
-                "CT1": {"allow": "store", "address": "10.1.7.11:104", "store_and_forward": true},
+                "CT1": {"allow": "store", "address": "10.1.7.11:104"},
                 "MR1": {"allow": "store", "source_addresses": "0.0.0.0/0"},
             },
         });
@@ -289,7 +280,6 @@ mod tests {
             checks(WEAK, &weak),
             [
                 "dicom-unlisted-peers",
-                "dicom-store-and-forward",
                 "dicom-peer-any-address",
                 "dicom-peer-without-certificate",
                 "dicom-destination-unencrypted",

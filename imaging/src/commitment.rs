@@ -162,7 +162,7 @@ async fn instance_states(
 }
 
 /// Returns whether `peer` accepts commitment for the instances that the subject `sender` has stored.
-pub fn trusts_sender(peer: &Peer, sender: &str) -> bool {
+fn trusts_sender(peer: &Peer, sender: &str) -> bool {
     sender.strip_prefix("ae/") == Some(&peer.ae_title)
         || peer
             .commitment_senders

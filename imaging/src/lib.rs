@@ -13,6 +13,5 @@ pub mod accept;
 pub mod commitment;
 pub mod identity;
 pub mod open;
-pub mod queued;
 pub mod storage;
 pub mod upload;

@@ -35,8 +35,6 @@ use serde::Deserialize;
 
 use crate::object_store::config::{ObjectStoreConfig, RawObjectStore};
 
-/// The default of `forward_queue.max_size`.
-const DEFAULT_QUEUE_BYTES_MAX: u64 = 10 << 30;
 /// The default of `isolation.max_journal_size`.
 const DEFAULT_JOURNAL_BYTES_MAX: u64 = 256 << 20;
 
@@ -97,8 +95,6 @@ struct RawConfig {
     #[serde(default)]
     packing: RawPacking,
     #[serde(default)]
-    forward_queue: RawForwardQueue,
-    #[serde(default)]
     console: RawConsole,
     #[serde(default)]
     search: RawSearch,
@@ -154,12 +150,6 @@ struct RawSearch {
 struct RawVolume {
     path: PathBuf,
     capacity: Option<SizeValue>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RawForwardQueue {
-    max_size: Option<SizeValue>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -262,8 +252,6 @@ pub struct Config {
     pub object_store: Option<ObjectStoreConfig>,
     /// The capacity of the audit journal of isolated mode.
     pub journal_bytes_max: u64,
-    /// The capacity of the store-and-forward queue.
-    pub queue_bytes_max: u64,
     /// The settings of the site cache, or `None` if this node has no cache.
     pub site_cache: Option<CacheConfig>,
     /// Whether this node writes and verifies packs.
@@ -485,10 +473,6 @@ impl Config {
             },
             object_store,
             journal_bytes_max,
-            queue_bytes_max: raw
-                .forward_queue
-                .max_size
-                .map_or(DEFAULT_QUEUE_BYTES_MAX, |SizeValue(value)| value),
             site_cache,
             packing_enabled: raw.packing.enabled.unwrap_or(true),
             console_access,
@@ -668,7 +652,6 @@ capacity = "2GiB"
             ("network", accepted_keys::<RawNetwork>()),
             ("volumes", accepted_keys::<RawVolume>()),
             ("isolation", accepted_keys::<RawIsolation>()),
-            ("forward_queue", accepted_keys::<RawForwardQueue>()),
             ("site_cache", accepted_keys::<RawSiteCache>()),
             ("object_store", accepted_keys::<RawObjectStore>()),
             ("packing", accepted_keys::<RawPacking>()),
@@ -701,7 +684,6 @@ capacity = "2GiB"
         let config = parse(example).expect("the example is valid");
         let defaults = parse(MINIMAL_CONFIG).expect("the configuration is valid");
         assert_eq!(config.journal_bytes_max, defaults.journal_bytes_max);
-        assert_eq!(config.queue_bytes_max, defaults.queue_bytes_max);
     }
 
     #[test]

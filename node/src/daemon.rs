@@ -426,21 +426,17 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
         "address prefetch",
         prefetch_member_addresses(node.clone()),
     ));
-    optional::store(
-        &node,
-        ErrorCode::ComponentFailed,
-        crate::site_cache::start(&node, &config),
-    );
+    optional::store(&node, crate::site_cache::start(&node, &config));
     if let Some(task) = ops_task {
         let node = node.clone();
         tokio::spawn(async move {
             if let Ok(Err(error)) = task.await {
-                optional::report_failure(&node, ErrorCode::ComponentFailed, &error);
+                optional::report_failure(&node, &error);
             }
         });
     }
     let authenticator = crate::console::authenticator(&config).or_else(|error| {
-        optional::report_failure(&node, ErrorCode::ComponentFailed, &error.into());
+        optional::report_failure(&node, &error.into());
         let mut without_token = config.clone();
         without_token.console_access.token_file = None;
         crate::console::authenticator(&without_token)
@@ -576,8 +572,13 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
             .map(|replica| replica.config())
             .unwrap_or_default()
     };
-    let public_api =
-        pacsvault_node_api::routes(coordinator.clone(), env.clone(), Box::new(cluster_config));
+    let governance = guard.0.clone();
+    let public_api = pacsvault_node_api::routes(
+        coordinator.clone(),
+        env.clone(),
+        Box::new(cluster_config),
+        Box::new(move || governance.is_isolated()),
+    );
     let editor = NodeStudyEditor {
         name: config.name.clone(),
         coordinator: coordinator.clone(),

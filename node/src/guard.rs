@@ -12,7 +12,7 @@ use pacsvault_model::{
 use pacsvault_ports::{
     BoxFuture, auth_failures,
     env::{SharedEnv, blocking},
-    peer::{ErrorCode, Peer, RequestError},
+    peer::{Peer, RequestError},
     task,
 };
 use pacsvault_runtime::wall_now;
@@ -20,7 +20,7 @@ use pacsvault_security::{checkpoint::Checkpoint, oidc::Verifier};
 use pacsvault_service::{Dispatcher, Node};
 use pacsvault_transport::CertificateSigner;
 
-use crate::{config::Config, isolation, optional, queue};
+use crate::{config::Config, isolation, optional};
 
 /// Verifies OIDC tokens and signs audit log checkpoints for the governance layer.
 struct NodeTrustProvider {
@@ -61,8 +61,7 @@ pub fn start(
     let volumes = node.volumes().clone();
     let governance = Governance::new(GovernanceParts {
         name: config.name.clone(),
-        isolation: optional::store(node, ErrorCode::ComponentFailed, isolation),
-        queue: optional::store(node, ErrorCode::QueueUnavailable, queue::open(config, &env)),
+        isolation: optional::store(node, isolation),
         env: env.clone(),
         service: Arc::new(Dispatcher(node.clone())),
         replica: Box::new(move || replica_node.replica()),

@@ -26,7 +26,6 @@ pub mod ops;
 mod ops_connections;
 mod optional;
 pub mod quarantine;
-mod queue;
 pub mod recover_catalog;
 pub mod recover_quorum;
 pub mod rewind;

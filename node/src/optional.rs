@@ -7,9 +7,9 @@ use pacsvault_ports::peer::{ErrorCode, Warning};
 use pacsvault_service::Node;
 
 /// Adds a warning that lasts until the node restarts.
-pub(crate) fn report_failure(node: &Node, code: ErrorCode, error: &anyhow::Error) {
+pub(crate) fn report_failure(node: &Node, error: &anyhow::Error) {
     let warning = Warning::new(
-        code,
+        ErrorCode::ComponentFailed,
         format!("{error:#}"),
         "correct the cause, and restart the node",
     );
@@ -18,9 +18,9 @@ pub(crate) fn report_failure(node: &Node, code: ErrorCode, error: &anyhow::Error
 
 /// Returns a component whose files can contain patient data, or reports its failure. Erasures then
 /// stay pending, because those files cannot be examined.
-pub(crate) fn store<T>(node: &Node, code: ErrorCode, opened: anyhow::Result<T>) -> Option<T> {
+pub(crate) fn store<T>(node: &Node, opened: anyhow::Result<T>) -> Option<T> {
     let report = |error: &anyhow::Error| {
-        report_failure(node, code, error);
+        report_failure(node, error);
         node.add_unopened_store(format!("{error:#}"));
     };
     opened.inspect_err(report).ok()

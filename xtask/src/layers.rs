@@ -128,25 +128,6 @@ const ALLOWED_GENERATED_TYPES: &[(&str, &str)] = &[
     // The coordinator only passes the options of an S3 write on to the catalog, which validates
     // them.
     ("core/coordinator/src", "v1::PutOptions"),
-    // The client of the queue converts these messages to and from its own types.
-    ("core/coordinator/src/queue", "v1::DiscardQueueEntryRequest"),
-    ("core/coordinator/src/queue", "v1::ForwardQueueEntryRequest"),
-    ("core/coordinator/src/queue", "v1::InspectQueueRequest"),
-    ("core/coordinator/src/queue", "v1::ListQueueRequest"),
-    ("core/coordinator/src/queue", "v1::QueueClaim"),
-    ("core/coordinator/src/queue", "v1::QueueCommit"),
-    ("core/coordinator/src/queue", "v1::QueueDetails"),
-    ("core/coordinator/src/queue", "v1::QueueEntry"),
-    ("core/coordinator/src/queue", "v1::QueueManifest"),
-    ("core/coordinator/src/queue", "v1::QueuePage"),
-    ("core/coordinator/src/queue", "v1::QueueSender"),
-    ("core/coordinator/src/queue", "v1::ReadQueueEntryRequest"),
-    ("core/coordinator/src/queue", "v1::RetryQueueEntryRequest"),
-    ("core/coordinator/src/queue", "v1::WriteQueueEntryRequest"),
-    (
-        "core/coordinator/src/queue",
-        "v1::forward_queue_entry_request",
-    ),
     // These requests have no domain type, because it would validate nothing.
     ("core/coordinator/src/rewrap.rs", "v1::GetKeyUsageRequest"),
     ("node/consensus/src/snapshot.rs", "v1::SnapshotFilesRequest"),

@@ -172,7 +172,7 @@ impl Cluster {
                 .mark_previously_failed(volume, "a write or sync failed in an earlier incarnation");
         }
         let site_disks = self.machines()[index].site_disks.clone();
-        let site = site_stores::start(&self.scenario, &site_disks, &node, &env, peer.clone())?;
+        let isolation = site_stores::start(&self.scenario, &site_disks, &node, &env, peer.clone())?;
         let service = Arc::new(Dispatcher(Arc::clone(&node)));
         let replica_owner = Arc::clone(&node);
         let replica = Box::new(move || replica_owner.replica());
@@ -188,8 +188,7 @@ impl Cluster {
             peer: peer.clone(),
             keys: if stores_shards { keys() } else { Keys::none() },
             trust,
-            isolation: site.isolation,
-            queue: site.queue,
+            isolation,
             fallback_policy: Policy::development().into(),
             weak_settings: Vec::new(),
         });

@@ -1,5 +1,5 @@
-//! The stores that keep an isolated site working: the site cache, the audit journal and the
-//! store-and-forward queue. Only the machines of an isolation trial have them.
+//! The stores that keep an isolated site working: the site cache and the audit journal. Only the
+//! machines of an isolation trial have them.
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
@@ -10,10 +10,7 @@ use pacsvault_ports::{
 };
 use pacsvault_service::{CacheConfig, Node};
 use pacsvault_simdisk::SimDisk;
-use pacsvault_site::{
-    isolation::{Isolation, IsolationParts},
-    queue::{QueueLimits, QueueStore},
-};
+use pacsvault_site::isolation::{Isolation, IsolationParts};
 
 use super::wrappers::{CheckedDisk, SkippedSync, SyncSkippingDisk};
 use crate::{
@@ -22,7 +19,7 @@ use crate::{
     scenario::{PlantedBug, Scenario},
 };
 
-/// The size of the cache and of the queue. A trial fills neither.
+/// The size of the cache and of the journal. A trial fills neither.
 const STORE_BYTES: u64 = 1 << 30;
 /// The prefix of the files that a [`RetainingDisk`] has failed to remove.
 const RETAINED_PREFIX: &str = "retained.";
@@ -31,17 +28,9 @@ const RETAINED_PREFIX: &str = "retained.";
 pub(crate) enum SiteStore {
     Cache,
     Journal,
-    Queue,
 }
 
 pub(crate) type SiteDisks = BTreeMap<SiteStore, SimDisk>;
-
-/// The components that a node passes to its guard.
-#[derive(Default)]
-pub(super) struct SiteComponents {
-    pub(super) isolation: Option<Arc<Isolation>>,
-    pub(super) queue: Option<Arc<QueueStore>>,
-}
 
 /// Creates the disks of one machine. Outside an isolation trial, it draws no random numbers.
 pub(super) fn new_disks(sim: &Sim, scenario: &Scenario) -> SiteDisks {
@@ -53,7 +42,7 @@ pub(super) fn new_disks(sim: &Sim, scenario: &Scenario) -> SiteDisks {
         torn_unit_bytes: scenario.tuning.torn_unit_bytes,
         ..Default::default()
     };
-    [SiteStore::Cache, SiteStore::Journal, SiteStore::Queue]
+    [SiteStore::Cache, SiteStore::Journal]
         .map(|store| {
             (
                 store,
@@ -70,9 +59,9 @@ pub(super) fn start(
     node: &Arc<Node>,
     env: &SharedEnv,
     peer: Arc<dyn Peer>,
-) -> Result<SiteComponents, String> {
+) -> Result<Option<Arc<Isolation>>, String> {
     if scenario.isolation_trial.is_none() {
-        return Ok(SiteComponents::default());
+        return Ok(None);
     }
     let disk_of = |store| wrap_disk(disks[&store].clone(), store, scenario.bug);
     let cache_config = CacheConfig {
@@ -89,25 +78,12 @@ pub(super) fn start(
         journal_bytes_max: STORE_BYTES,
     });
     env.spawn(Box::pin(Arc::clone(&isolation).run()));
-    let limits = QueueLimits {
-        size_bytes: STORE_BYTES,
-        reserved_free_bytes: 0,
-    };
-    let queue = QueueStore::open(disk_of(SiteStore::Queue), env.clone(), limits)
-        .map_err(|error| format!("cannot open the queue: {error}"))?;
     let watched_isolation = Arc::downgrade(&isolation);
-    let watched_queue = Arc::clone(&queue);
     node.add_warning_source(Arc::new(move || {
-        let mut warnings = watched_queue.warnings();
-        if let Some(isolation) = watched_isolation.upgrade() {
-            warnings.extend(isolation.warnings());
-        }
-        warnings
+        let isolation = watched_isolation.upgrade();
+        isolation.map_or_else(Vec::new, |isolation| isolation.warnings())
     }));
-    Ok(SiteComponents {
-        isolation: Some(isolation),
-        queue: Some(queue),
-    })
+    Ok(Some(isolation))
 }
 
 fn wrap_disk(disk: SimDisk, store: SiteStore, bug: Option<PlantedBug>) -> Arc<dyn Disk> {
@@ -119,10 +95,6 @@ fn wrap_disk(disk: SimDisk, store: SiteStore, bug: Option<PlantedBug>) -> Arc<dy
                 skipped: SkippedSync::DataOf(".journal"),
             })
         }
-        (SiteStore::Queue, Some(PlantedBug::QueueAcksBeforeSync)) => Arc::new(SyncSkippingDisk {
-            inner,
-            skipped: SkippedSync::Data,
-        }),
         (SiteStore::Cache, Some(PlantedBug::CacheKeepsErased)) => Arc::new(RetainingDisk(inner)),
         _ => Arc::new(inner),
     }

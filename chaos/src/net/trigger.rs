@@ -35,9 +35,6 @@ pub(super) fn request_kind(request: &Request) -> &'static str {
         Request::StartScrub(_) => "scrub-now",
         Request::VerifyShards(_) => "verify-shards",
         Request::RunRewriteTask(_) => "rewrite-task",
-        Request::WriteQueueEntry(_)
-        | Request::ReadQueueEntry(_)
-        | Request::ForwardQueueEntry(_) => "queue",
         Request::Health => "health",
         Request::CheckHealth(_)
         | Request::GetEvidence(_)

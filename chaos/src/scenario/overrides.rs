@@ -32,7 +32,7 @@ pub struct Overrides {
     /// Inject one lasting gray failure instead of the usual faults, and check the health reports
     #[arg(long, value_name = "FAILURE")]
     pub health_trial: Option<HealthTrial>,
-    /// Isolate a site that has a cache and a store-and-forward queue, instead of the usual faults
+    /// Isolate a site that has a cache, instead of the usual faults
     #[arg(long, conflicts_with = "health_trial")]
     pub isolation_trial: bool,
     /// Run two sites and an object store node whose provider fails, instead of the usual faults

@@ -33,8 +33,6 @@ pub enum PlantedBug {
     StallNeverCleared,
     /// The evidence of a node omits its warnings.
     WarningsOmitted,
-    /// The store-and-forward queue acknowledges an instance without syncing its content.
-    QueueAcksBeforeSync,
     /// An isolated node serves a read without syncing its audit record.
     JournalAcksBeforeSync,
     /// The site cache leaves the files of an erased study on its disk.
@@ -86,7 +84,7 @@ impl PackingBug {
 }
 
 /// The other bugs that the harness implements without changing production code.
-const HARNESS_BUGS: [PlantedBug; 16] = [
+const HARNESS_BUGS: [PlantedBug; 15] = [
     PlantedBug::VolumeAcksBeforeSync,
     PlantedBug::LogAcksBeforeSync,
     PlantedBug::VolumeSkipsDirectorySync,
@@ -100,7 +98,6 @@ const HARNESS_BUGS: [PlantedBug; 16] = [
     PlantedBug::ProbesSlowDown,
     PlantedBug::StallNeverCleared,
     PlantedBug::WarningsOmitted,
-    PlantedBug::QueueAcksBeforeSync,
     PlantedBug::JournalAcksBeforeSync,
     PlantedBug::CacheKeepsErased,
 ];
@@ -135,7 +132,6 @@ impl fmt::Display for PlantedBug {
             Self::ProbesSlowDown => "probes-slow-down",
             Self::StallNeverCleared => "stall-never-cleared",
             Self::WarningsOmitted => "warnings-omitted",
-            Self::QueueAcksBeforeSync => "queue-acks-before-sync",
             Self::JournalAcksBeforeSync => "journal-acks-before-sync",
             Self::CacheKeepsErased => "cache-keeps-erased",
             Self::Packing(bug) => bug.name(),

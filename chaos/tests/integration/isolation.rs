@@ -27,11 +27,9 @@ fn isolated_site_keeps_its_guarantees() {
         required_tags.extend([
             "isolation: leader isolated",
             "isolation: power lost before detection",
-            "isolation: power lost while queueing",
             "isolation: power lost while journaling",
             "isolation: power lost while merging",
             "isolation: power lost while updating the cache",
-            "isolation: power lost while forwarding",
         ]);
     }
     let reports: Vec<Report> = (0..seed_count(4, 64)).map(run_seed).collect();
@@ -49,7 +47,6 @@ fn isolation_trial_is_deterministic() {
 #[test]
 fn isolation_checks_detect_planted_bugs() {
     let planted = [
-        PlantedBug::QueueAcksBeforeSync,
         PlantedBug::JournalAcksBeforeSync,
         PlantedBug::CacheKeepsErased,
     ];

@@ -168,7 +168,7 @@ pub enum Command {
     /// Drain and remove nodes and their volumes
     #[command(subcommand)]
     Node(NodeGroup),
-    /// Manage gateways, modalities and queued instances
+    /// Manage gateways and modalities
     #[command(subcommand)]
     Gateway(GatewayGroup),
     /// Manage capacity, quotas, profiles, repair, packing and tiers

@@ -30,7 +30,6 @@ use crate::{
     patient::Patient,
     peer::Peer,
     pki::Pki,
-    queue::Queue,
     quota::Quota,
     repair::{Profile, Repair, ScrubCommand},
     research::Research,
@@ -166,12 +165,6 @@ pub enum GatewayGroup {
     /// Manage modalities and other DICOM and HL7 systems
     #[command(subcommand)]
     Peer(Peer),
-    /// Review instances that were queued while a site was isolated
-    ///
-    /// Gateways forward queued instances automatically. An instance that the cluster rejects stays
-    /// in quarantine until a curator retries or discards it.
-    #[command(subcommand)]
-    Queue(Queue),
 }
 
 #[derive(Debug, Subcommand)]

@@ -44,7 +44,6 @@ pub mod pack;
 mod patient;
 pub mod peer;
 mod pki;
-mod queue;
 pub mod quota;
 #[cfg(test)]
 mod reference;
@@ -81,7 +80,6 @@ pub use self::{
     object::{Bucket, Object, ObjectDelete, ObjectStat, Receipt, Verify},
     patient::{ErasureWait, Merge, Patient, PatientChange, PatientUpdate},
     pki::Pki,
-    queue::Queue,
     repair::{MediaArg, Profile, Repair, Scrub, ScrubCommand},
     requests::{Drain, Get, Restore, Target, Undrain},
     study::{Correct, InstanceSelection, ReasonCode, Study, StudyGenerate, StudyImport},

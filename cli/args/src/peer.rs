@@ -29,7 +29,7 @@ pub enum Peer {
     /// To return a setting to its default, run `pacsvault cluster config unset peers.NAME.SETTING`.
     #[command(after_help = examples(&[
         ("Let a modality query", "pacsvault gateway peer set CT1 --allow store,commit,query"),
-        ("Turn a setting off", "pacsvault gateway peer set CT1 --store-and-forward=false"),
+        ("Turn a setting off", "pacsvault gateway peer set CT1 --accept-private=false"),
     ]))]
     Set {
         /// AE title

@@ -45,7 +45,6 @@ mod peer;
 mod pki;
 mod policy;
 mod profile;
-mod queue;
 mod quota;
 mod receipt;
 mod repair;
@@ -119,7 +118,6 @@ pub async fn run(context: &Context, command: Command) -> Result<(), Failure> {
         Command::Gateway(group) => match group {
             GatewayGroup::Gateway(command) => gateway::run(context, command).await,
             GatewayGroup::Peer(command) => peer::run(context, command).await,
-            GatewayGroup::Queue(command) => queue::run(context, command).await,
         },
         Command::Storage(group) => match group {
             StorageGroup::Capacity => capacity::run(context).await,

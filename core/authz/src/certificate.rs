@@ -136,9 +136,6 @@ impl RoleRule {
     );
     pub const REPORT_FAILURES: Self = Self::new("report failed authentications", &[Role::Gateway]);
     pub const GATEWAY_HEARTBEAT: Self = Self::new("send gateway heartbeats", &[Role::Gateway]);
-    pub const QUEUE: Self = Self::new("queue or forward instances", &[Role::Gateway]);
-    pub const REVIEW_QUEUE: Self =
-        Self::new("review queued instances", &[Role::Gateway, Role::Operator]);
     pub const REPORT_SETTINGS: Self = Self::new("report gateway settings", &[Role::Gateway]);
     pub const VIEW_SETTINGS: Self =
         Self::new("view security settings", &[Role::Operator, Role::Auditor]);

@@ -77,8 +77,6 @@ impl Permission {
     pub const EXPLAIN_PATIENT: Self = Self::new("explain", &["curator", "auditor"]);
     /// List share links. Operators must not learn who receives a study.
     pub const LIST_SHARES: Self = Self::new("list-shares", &["curator", "auditor"]);
-    /// List the entries of the store-and-forward queue, without their attributes.
-    pub const INSPECT_QUEUE: Self = Self::new("list", &["writer", "curator", "operator"]);
     /// Read the audit log.
     pub const AUDIT: Self = Self::new("read-audit", &["auditor", BACKUP]);
     /// Read the complete access policy.

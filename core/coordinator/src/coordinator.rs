@@ -9,7 +9,6 @@ use pacsvault_model::{
     catalog::{Command, CommittedVersion, Outcome},
     ids::{
         LogIndex, NodeId, ObjectKey, ShardIndex, StripeIndex, Tenant, Uid, VersionNumber, VolumeId,
-        WriteId,
     },
     layout::{Layout, Node, Profile},
     limits::{COMMANDS_PER_ENTRY_MAX, LIST_ROWS_MAX},
@@ -97,10 +96,7 @@ impl Coordinator {
     /// Starts a write. Nothing is visible until [`Upload::finish`] commits it. Dropping the upload
     /// abandons the write.
     pub fn begin_put(&self, header: PutHeader) -> Upload {
-        let mut write_id = self.cluster.new_write_id();
-        if let Some(started_at) = header.started_at {
-            write_id = WriteId::new(started_at, u128::from_be_bytes(write_id.0));
-        }
+        let write_id = self.cluster.new_write_id();
         let committer = match header.on_behalf_of.as_str() {
             "" => self.committer.clone(),
             on_behalf_of => self

@@ -52,7 +52,6 @@ mod own_writes;
 pub mod pack;
 pub mod pack_format;
 mod put;
-pub mod queue;
 mod read_back;
 mod read_sequence;
 mod read_share;

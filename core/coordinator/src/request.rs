@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use pacsvault_model::{
     catalog::command::Attribute,
-    ids::{Digest, LogIndex, ObjectKey, ProfileName, VersionNumber, WallMillis},
+    ids::{Digest, LogIndex, ObjectKey, ProfileName, VersionNumber},
     wire::v1,
 };
 use pacsvault_ports::peer::Freshness;
@@ -37,10 +37,6 @@ pub struct PutHeader {
     /// Attributes that are known only after all content has been received, such as a checksum. Used
     /// with `bucket`.
     pub late_attributes: Option<Arc<OnceLock<Vec<Attribute>>>>,
-    /// The time at which the write counts as having started, if that precedes the upload. An
-    /// erasure of the study after this time cancels the write. Ignored for writes that a node
-    /// coordinates on the client's behalf.
-    pub started_at: Option<WallMillis>,
 }
 
 impl PutHeader {
@@ -57,7 +53,6 @@ impl PutHeader {
             on_behalf_of: String::new(),
             bucket: None,
             late_attributes: None,
-            started_at: None,
         }
     }
 }

@@ -156,7 +156,7 @@ checks! {
         description: "Fails if there is no Raft leader, or the leader cannot confirm reads or \
             has not committed its pending log entries for 20 seconds.",
         ok_summary: "The cluster has a leader that is in contact with a majority of the voters.",
-        impact: "Without a working leader, sites can only queue images and open cached studies.",
+        impact: "Without a working leader, sites can only search and open cached studies.",
         next_step: "Start or reconnect enough voters to form a majority.",
         runbook: "docs/runbooks/no-leader.md",
     }
@@ -250,16 +250,6 @@ checks! {
         next_step: "Run `pacsvault explain` with the error code, and check the log of the \
             named process.",
         runbook: "docs/runbooks/rejected-requests.md",
-    }
-    ForwardQueue {
-        name: "forward-queue",
-        description: "Fails while the store-and-forward queue of a node has queued or quarantined \
-            instances, or cannot be written.",
-        ok_summary: "No running node has queued or quarantined instances.",
-        impact: "Acknowledged instances are stored in only one site, have no receipt, and are \
-            not backed up.",
-        next_step: "Review the entries with `pacsvault gateway queue list`. Reconnect any isolated site.",
-        runbook: "docs/runbooks/queued-instances.md",
     }
     Backups {
         name: "backups",

@@ -66,11 +66,7 @@ fn run_check(
     report: &mut v1::HealthReport,
 ) {
     match check {
-        Check::DiskStalls
-        | Check::ObjectStorage
-        | Check::Certificates
-        | Check::ForwardQueue
-        | Check::NodeWarnings => {
+        Check::DiskStalls | Check::ObjectStorage | Check::Certificates | Check::NodeWarnings => {
             findings.require_nodes(evidence);
         }
         // The leader reports the warnings of these checks.

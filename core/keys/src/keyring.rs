@@ -635,14 +635,14 @@ impl Keyring {
         key: &ObjectKey,
         attributes: Vec<v1::Attribute>,
     ) -> Result<Bytes, Error> {
-        let plaintext = v1::QueuedPatient { attributes }.encode_to_vec();
+        let plaintext = v1::ArrivalPatient { attributes }.encode_to_vec();
         Ok(encrypt(&self.arrival_key(key)?, &[], &plaintext).into())
     }
 
     /// Decrypts the output of [`Keyring::encrypt_arrival`]. Returns `None` if decryption fails.
     pub fn decrypt_arrival(&self, key: &ObjectKey, encrypted: &[u8]) -> Option<Vec<v1::Attribute>> {
         let plaintext = decrypt(&self.arrival_key(key).ok()?, &[], encrypted).ok()?;
-        Some(v1::QueuedPatient::decode(&plaintext[..]).ok()?.attributes)
+        Some(v1::ArrivalPatient::decode(&plaintext[..]).ok()?.attributes)
     }
 
     /// Returns the key with which the gateways of `tenant` encrypt browser sessions.

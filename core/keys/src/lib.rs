@@ -22,7 +22,6 @@
 //! - [`keyring`]: the key hierarchy.
 //! - [`object_store`]: encryption of everything that a volume stores in object storage.
 //! - [`pack`]: encryption of packs.
-//! - [`queue`]: encryption of the store-and-forward queue.
 //! - `tenant_keys`: the keys of all tenants, or of only some.
 //! - [`mod@file`]: the keyring and root key files.
 //! - [`provider`]: external key providers that encrypt the keyring file.
@@ -44,7 +43,6 @@ mod message;
 pub mod object_store;
 pub mod pack;
 pub mod provider;
-pub mod queue;
 mod secret;
 pub mod shares;
 pub mod signature;

@@ -126,15 +126,6 @@ error_codes! {
     PackingStalled = "PV-PACKING-STALLED",
     PackVerificationFailed = "PV-PACK-VERIFICATION-FAILED",
 
-    // Store-and-forward
-    QueuePending = "PV-QUEUE-PENDING",
-    QueueQuarantined = "PV-QUEUE-QUARANTINED",
-    QueueFull = "PV-QUEUE-FULL",
-    QueueUnavailable = "PV-QUEUE-UNAVAILABLE",
-    QueueCorrupt = "PV-QUEUE-CORRUPT",
-    ErasedWhileQueued = "PV-ERASED-WHILE-QUEUED",
-    ChangedWhileQueued = "PV-CHANGED-WHILE-QUEUED",
-
     // Cluster membership and node health
     AlreadyMember = "PV-ALREADY-MEMBER",
     NotMember = "PV-NOT-MEMBER",

@@ -40,7 +40,6 @@ pub mod networks;
 pub mod origin;
 pub mod policy;
 pub mod probe;
-pub mod queue;
 pub mod receipt;
 pub mod shard;
 pub mod site_cache;

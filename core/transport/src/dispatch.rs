@@ -178,7 +178,6 @@ fn response_bytes_max(request: &Request) -> usize {
     let requested_bytes = match request {
         Request::GetShard(get) => get.len_bytes.saturating_add(2 * CHUNK_BYTES as u64),
         Request::SnapshotRead(read) => u64::from(read.len_bytes),
-        Request::ReadQueueEntry(_) => pacsvault_model::queue::CHUNK_BYTES_MAX as u64,
         Request::ProbeLink(probe) => probe.response_bytes,
         _ => 0,
     };

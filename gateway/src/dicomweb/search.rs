@@ -143,7 +143,7 @@ async fn read_extra_attributes(
                 .cloned()
                 .collect();
             let query = search_request(&tenant, FindLevel::Instance, filters, 1);
-            let mut search = Search::start(&gateway.client, query).await?;
+            let mut search = Search::new(&gateway.client, query);
             let (rows, _memory) = search.next_page().await?;
             rows.into_iter().next().unwrap_or_default()
         }
@@ -208,7 +208,7 @@ async fn run_search(
     let mut rows: Vec<String> = Vec::new();
     let mut memory = Reservation::empty();
     let base = base_url(headers);
-    let mut search = Search::start(&state.gateway.client, request).await?;
+    let mut search = Search::new(&state.gateway.client, request);
     let mut has_more = false;
     let mut has_conflict = false;
     while rows.len() < limit && search.has_more() {

@@ -232,7 +232,6 @@ pub async fn store(
         default_issuer: peer.default_issuer(),
         // Only the access policy restricts the users of DICOMweb.
         may_reject: true,
-        started_at: None,
     };
     let bytes = body.into_data_stream().map_err(io::Error::other);
     let mut results = StoreResults::default();

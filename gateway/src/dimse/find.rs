@@ -4,7 +4,6 @@ use std::io;
 use std::sync::Arc;
 
 use pacsvault_client::Client;
-use pacsvault_dicom::query::add_default_issuer;
 use pacsvault_dicom::{
     Encoding, dataset::DataSet, parser::strict, query::combine_dates_and_times, tags,
 };
@@ -128,9 +127,7 @@ impl FindService {
         let paging = (context.sop_class == repository_query::SOP_CLASS)
             .then(|| Paging::extract(&mut identifier, level));
         let mut keys = RequestKeys::parse(&identifier, level);
-        let mut filters = std::mem::take(&mut keys.filters);
-        // The nodes do the same, but do not search the store-and-forward queue.
-        add_default_issuer(&mut filters, self.peer.default_issuer());
+        let filters = std::mem::take(&mut keys.filters);
         let mut query = search_request(&self.peer.tenant, level, filters, PAGE_ROWS);
         query.fuzzy = options.has_fuzzy_names;
         if options.combines_date_and_time {
@@ -159,10 +156,7 @@ impl FindService {
         query: Find,
     ) -> io::Result<()> {
         let staleness = Staleness::begin(&self.client);
-        let mut search = match Search::start(&self.client, query).await {
-            Ok(search) => search,
-            Err(error) => return respond_with_error(request, &error).await,
-        };
+        let mut search = Search::new(&self.client, query);
         let pending = request.command.response(pending_status(keys));
         let mut has_conflict = false;
         while search.has_more() {

@@ -44,7 +44,6 @@ use pacsvault_model::{
     ids::Uid,
     limits::VIEW_LEASE_MILLIS,
     study_view::REVIEW_NOTICE,
-    wire::v1,
 };
 use pacsvault_net::budget::{self, Reservation};
 use pacsvault_ports::peer::{Class, ErrorCode, FindLevel, RequestError};
@@ -61,7 +60,6 @@ use crate::{
     gateway::{Gateway, attribute_value, search_request},
     isolation::{STALE_NOTICE, Staleness},
     listing::{self, Intent, Selection},
-    queued,
     retrieval::{Opened, Priority, Retrieval},
     search::Search,
 };
@@ -419,7 +417,7 @@ impl RetrieveService {
             FindLevel::Study
         };
         let query = search_request(&self.peer.tenant, search_level, filters, 1_000);
-        let mut search = Search::start(&self.gateway.client, query).await?;
+        let mut search = Search::new(&self.gateway.client, query);
         while search.has_more() {
             let (rows, memory) = search.next_page().await?;
             // The patients and UIDs of the rows are retained.
@@ -770,7 +768,10 @@ impl RetrieveService {
         let transcodes = versions
             .iter()
             .any(|version| sender.must_transcode(version));
-        let studies = queued_patients_by_study(&versions);
+        let studies = versions
+            .iter()
+            .filter_map(|version| version.commit.key.study().cloned())
+            .collect();
         let mut retrieval = Retrieval::new(&self.gateway.client, versions, Priority::Throughput);
         let opening = async {
             match view.filter(ListedView::is_current) {
@@ -841,10 +842,10 @@ impl RetrieveService {
     }
 
     /// Looks up the view of each study.
-    async fn views(&self, studies: BTreeMap<Uid, Vec<v1::QueuedPatient>>) -> Views {
+    async fn views(&self, studies: BTreeSet<Uid>) -> Views {
         let client = &self.gateway.client;
-        let lookup = |(study, patients): (Uid, Vec<v1::QueuedPatient>)| async move {
-            let view = listing::study_view(client, &self.peer.tenant, &study, patients).await;
+        let lookup = |study: Uid| async move {
+            let view = listing::study_view(client, &self.peer.tenant, &study).await;
             (study, view)
         };
         stream::iter(studies)
@@ -936,20 +937,6 @@ fn only_scope(level: FindLevel, filters: &[Attribute]) -> Option<Scope> {
         (FindLevel::Series, 2) => Some((study, Some(uid(tags::SERIES_INSTANCE_UID)?))),
         _ => None,
     }
-}
-
-/// Returns the studies of `versions`, each with the patients of its queued instances.
-fn queued_patients_by_study(
-    versions: &[CommittedVersion],
-) -> BTreeMap<Uid, Vec<v1::QueuedPatient>> {
-    let studies: BTreeSet<&Uid> = versions
-        .iter()
-        .filter_map(|version| version.commit.key.study())
-        .collect();
-    studies
-        .into_iter()
-        .map(|study| (study.clone(), queued::patients(versions, study)))
-        .collect()
 }
 
 /// Returns whether an instance can belong to one of `patients`. An empty list matches every instance.

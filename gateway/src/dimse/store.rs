@@ -3,7 +3,6 @@
 //! # Invariants
 //!
 //! - Success is returned only after the cluster has issued a receipt, so the instance is durable.
-//!   With store-and-forward, it is returned once an isolated site has synced the instance.
 //! - A failure that a retry can resolve has the status "Out of resources". Permanent failures have
 //!   other statuses.
 
@@ -114,7 +113,6 @@ impl StoreService {
             }),
             default_issuer: self.peer.default_issuer(),
             may_reject: allows(&self.peer.allow, Operation::Reject),
-            started_at: None,
         };
         let started_at = std::time::Instant::now();
         let result = ingest(&self.gateway, file, options).await;

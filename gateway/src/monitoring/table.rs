@@ -30,16 +30,6 @@ pub const METRICS: &[(&str, &[&str], &str)] = &[
         "DICOM instances stored.",
     ),
     (
-        "pacsvault_gateway_queued_instances_total",
-        &["peer"],
-        "DICOM instances added to the store-and-forward queue.",
-    ),
-    (
-        "pacsvault_gateway_forwarded_instances_total",
-        &[],
-        "Queued DICOM instances that this gateway has stored in the cluster.",
-    ),
-    (
         "pacsvault_gateway_stored_bytes_total",
         &["peer"],
         "Size of the DICOM instances stored.",

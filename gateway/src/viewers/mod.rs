@@ -42,7 +42,7 @@ use tokio::task::JoinHandle;
 use self::prediction::{Predictor, RADIUS};
 use crate::{
     listing::{self, Intent},
-    queued, retrieval,
+    retrieval,
 };
 
 const SESSIONS_MAX: usize = 256;
@@ -135,8 +135,7 @@ impl Viewers {
         let leased_index = lock(&self.sessions)
             .iter()
             .find(|session| session.id == id)
-            .and_then(|session| session.leased_index(key))
-            .filter(|_| !queued::is_relevant(client));
+            .and_then(|session| session.leased_index(key));
         let mut version = if let Some(index) = leased_index {
             client
                 .lookup_with_freshness(key, None, Freshness::AtLeast(index))
@@ -148,12 +147,6 @@ impl Viewers {
             }
             version
         };
-        if queued::is_queued(&version) {
-            return Ok(Some(VisibleInstance {
-                version,
-                file: None,
-            }));
-        }
         check_available(client.coordinator(), std::slice::from_ref(&version)).await?;
         let session = self.find_or_start(client, id);
         let mut file = None;
@@ -249,7 +242,6 @@ impl Session {
             &self.id.tenant,
             &self.id.study,
             Intent::Inspect,
-            Vec::new(),
         )
         .await;
         let mut state = lock(&self.state);

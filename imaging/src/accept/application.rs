@@ -53,9 +53,7 @@ pub async fn store_stream(
     let accepted =
         accepted.map_err(|error| input_error.get().cloned().unwrap_or_else(|| error.into()))?;
     Ok(Stored {
-        output: accepted
-            .output
-            .expect("only a queued instance lacks a receipt"),
+        output: accepted.output,
         is_equivalent: has_added_prefix || accepted.is_equivalent,
         warnings: accepted.header.warnings,
     })

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use pacsvault_coordinator::PutHeader;
 use pacsvault_dicom::{
-    Attribute, Header, attribute_value,
+    Attribute, DEMOGRAPHIC_TAGS, Header, attribute_value,
     dicomdir::missing_header,
     part10::{locate_data_set, missing_prefix},
     rejection_note::{self, RejectionNote},
@@ -17,7 +17,7 @@ use pacsvault_dicom::{
     validation::{self, AffectedSop, DeclaredDataSet, Defect},
 };
 use pacsvault_model::{
-    ids::{ObjectKey, WallMillis},
+    ids::ObjectKey,
     study_view::{assign_issuer, replace},
     wire::v1,
 };
@@ -36,7 +36,6 @@ use super::{
     truncation::reject_incomplete,
 };
 use crate::{
-    queued,
     storage::{Archive, source::Source, write::PutOutput},
     upload,
 };
@@ -58,21 +57,18 @@ pub struct Incoming {
 
 /// The way in which an instance is written.
 pub enum Route {
-    /// With retries, for a sender that does not retry. `started_at` is that of a forwarded instance
-    /// (see [`PutHeader::started_at`]).
-    Store { started_at: Option<WallMillis> },
+    /// With retries, for a sender that does not retry.
+    Store,
     /// With one attempt, and without a buffer.
     StoreOnce,
-    /// To the store-and-forward queue of this site.
-    Queue { ae_title: String },
 }
 
 /// An instance that can be acknowledged.
 #[derive(Debug)]
 pub struct Accepted {
     pub header: Header,
-    /// The result of the write, including its receipt. `None` if the instance was only queued.
-    pub output: Option<PutOutput>,
+    /// The result of the write, including its receipt.
+    pub output: PutOutput,
     /// Whether the receipt is for an earlier file with the same content and other bytes.
     pub is_equivalent: bool,
 }
@@ -231,9 +227,13 @@ impl Incoming {
     ) -> Result<v1::Arrival, RequestError> {
         let attributes = &self.header.attributes;
         let lacks_issuer = attribute_value(attributes, tags::ISSUER_OF_PATIENT_ID).is_empty();
+        let identifies_patient = |tag| {
+            matches!(tag, tags::PATIENT_ID | tags::ISSUER_OF_PATIENT_ID)
+                || DEMOGRAPHIC_TAGS.contains(&tag)
+        };
         let patient = attributes
             .iter()
-            .filter(|attribute| lacks_issuer && queued::identifies_patient(attribute.tag));
+            .filter(|attribute| lacks_issuer && identifies_patient(attribute.tag));
         let key = &self.put_header.key;
         let patient = patient.map(Into::into).collect();
         let mut request = v1::DescribeArrivalRequest {
@@ -259,38 +259,7 @@ impl Incoming {
         );
     }
 
-    async fn enqueue(
-        mut self,
-        archive: &Archive,
-        ae_title: String,
-    ) -> Result<Accepted, RequestError> {
-        self.assign_issuer(None);
-        let v1::SenderSettings {
-            default_issuer,
-            accept_private,
-            may_reject,
-            ..
-        } = self.sender.settings;
-        let sender = v1::QueueSender {
-            peer: ae_title,
-            default_issuer,
-            accept_private,
-            may_reject,
-        };
-        queued::enqueue(archive, self.put_header, sender, self.content).await?;
-        Ok(Accepted {
-            header: self.header,
-            output: None,
-            is_equivalent: false,
-        })
-    }
-
     async fn write(mut self, archive: &Archive, route: Route) -> Result<Accepted, RequestError> {
-        match route {
-            Route::Queue { ae_title } => return Box::pin(self.enqueue(archive, ae_title)).await,
-            Route::Store { started_at } => self.put_header.started_at = started_at,
-            Route::StoreOnce => {}
-        }
         let arrival = self.describe(archive).await?;
         self.assign_issuer(arrival.study_issuer.as_deref());
         let Self {
@@ -312,7 +281,7 @@ impl Incoming {
             if !matches!(&result, Err(error) if error.code == ErrorCode::ReplacementDenied) {
                 return Ok(Accepted {
                     header,
-                    output: Some(result?),
+                    output: result?,
                     is_equivalent: false,
                 });
             }
@@ -337,7 +306,7 @@ impl Incoming {
         let (output, is_equivalent) = Box::pin(repeated.store(content)).await?;
         Ok(Accepted {
             header,
-            output: Some(output),
+            output,
             is_equivalent,
         })
     }

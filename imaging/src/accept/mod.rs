@@ -1,10 +1,9 @@
-//! The way into the archive. C-STORE, STOW-RS, gRPC, the clients, imports and the queue all
+//! The way into the archive. C-STORE, STOW-RS, gRPC, the clients and imports all
 //! [receive](Incoming::receive) an instance and then [accept](Incoming::accept) it.
 //!
 //! # Invariants
 //!
-//! - Success is reported only after the cluster has returned a receipt. While the site is isolated,
-//!   an instance from a peer with `store_and_forward` is validated and queued instead.
+//! - Success is reported only after the cluster has returned a receipt.
 //! - The stored object is exactly the received bytes. If they lack part of the prefix that a DICOM
 //!   file has before its data set, the missing part is prepended.
 //! - An instance that is already stored is acknowledged with the stored file if it has the same content.

@@ -185,13 +185,13 @@ impl Reinstatement {
         let Change {
             study, instances, ..
         } = &self.originals;
-        let before = study_view(&archive, archive.tenant, study, Vec::new()).await?;
+        let before = study_view(&archive, archive.tenant, study).await?;
         // Unlike a reinstatement, a withdrawal never makes a rejection note visible.
         for withdrawn in [&self.notes, &self.absent] {
             set_reason(archive, study, withdrawn, RejectionReason::Withdrawn).await?;
         }
         set_reason(archive, study, instances, RejectionReason::Reinstated).await?;
-        let after = study_view(&archive, archive.tenant, study, Vec::new()).await?;
+        let after = study_view(&archive, archive.tenant, study).await?;
         if let Some(instance) = instances.iter().find(|uid| after.hidden.contains(*uid)) {
             let text = format!(
                 "cannot reinstate instance {instance}: it has been rejected again; find the sender \
@@ -209,7 +209,7 @@ async fn absent_instances(
     contents: &StudyContents,
 ) -> Result<Vec<Uid>, RequestError> {
     let study = &contents.uid;
-    let view = study_view(&archive, archive.tenant, study, Vec::new()).await?;
+    let view = study_view(&archive, archive.tenant, study).await?;
     let stored = BTreeSet::from_iter(uids_of(&contents.instances));
     let mut absent = Vec::from_iter(view.hidden.difference(&stored).cloned());
     let copies = Copies::find(archive, study, &absent).await?;

@@ -95,31 +95,58 @@ fn decode_in_background(content: ContentStream) -> ContentStream {
 
 #[cfg(test)]
 mod tests {
-    use std::{sync::Arc, time::Duration};
+    use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
     use bytes::Bytes;
     use futures::{Stream, channel::oneshot};
-    use pacsvault_coordinator::queue::QueuedInstance;
-    use pacsvault_model::ids::{Digest, WriteId};
+    use pacsvault_model::{
+        catalog::{CommitRecord, CommittedVersion},
+        encryption::Encryption,
+        ids::{Digest, LayoutVersion, LogIndex, Term, VersionNumber, WallMillis, WriteId},
+        layout::{DurabilityTarget, Failures, profile::Code},
+        origin::{Origin, Principal, RequestId},
+        wire::v1,
+    };
     use pacsvault_ports::peer::{Class, ErrorCode};
     use tokio::{task::yield_now, time::timeout};
 
     use super::*;
-    use crate::queued::provisional_record;
 
     fn content(
         size_bytes: u64,
         chunks: impl Stream<Item = Result<Bytes, RequestError>> + Send + 'static,
     ) -> ContentStream {
-        let version = provisional_record(QueuedInstance {
-            id: WriteId([1; 16]),
-            key: "main/1.2/1.3/1.4".parse().expect("a valid key"),
-            size_bytes,
-            content_id: Digest([1; 32]),
-            digest: Digest([1; 32]),
-            media_type: String::new(),
-            attributes: Vec::new(),
-        });
+        let write_id = WriteId([1; 16]);
+        let version = CommittedVersion {
+            commit: CommitRecord {
+                write_id,
+                key: "main/1.2/1.3/1.4".parse().expect("a valid key"),
+                size_bytes,
+                content_id: Digest([1; 32]),
+                profile: "default".parse().expect("a valid name"),
+                profile_version: 0,
+                code: Code::new(1, 1).expect("a valid code"),
+                layout: LayoutVersion(0),
+                stripes: Vec::new(),
+                media_type: String::new(),
+                encryption: Encryption::placeholder(write_id),
+                strict: false,
+                coordinator: String::new(),
+            },
+            version: VersionNumber(1),
+            highest_version: None,
+            settings: v1::VersionSettings::default(),
+            durability: Vec::new(),
+            degraded: false,
+            durability_target: DurabilityTarget::single(Failures { sites: 0, nodes: 0 }),
+            term: Term(0),
+            index: LogIndex(0),
+            time: WallMillis(0),
+            origin: Origin::new(Principal::Gateway(String::new()), RequestId::new(0)),
+            deleted: None,
+            relocations: BTreeMap::new(),
+            details: None,
+        };
         ContentStream::new(version, chunks)
     }
 

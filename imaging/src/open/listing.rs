@@ -2,8 +2,6 @@
 //!
 //! The size of a page is known only after it has arrived. An estimate is therefore reserved for the
 //! duration of the request to the cluster, and then replaced with the actual size.
-//!
-//! Listings and lookups include the instances in the store-and-forward queue of this site.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -16,10 +14,9 @@ use pacsvault_model::{
     study_view::StudyView,
 };
 use pacsvault_net::budget::{self, Reservation};
-use pacsvault_ports::peer::{Class, Find, FindPage, Freshness, List, ListScope, RequestError};
+use pacsvault_ports::peer::{Find, FindPage, Freshness, List, ListScope, RequestError};
 
 use super::outgoing::OutgoingView;
-use crate::queued;
 use crate::storage::Archive;
 
 /// The estimate for one row while it is received and decoded. A typical row needs about half.
@@ -123,17 +120,13 @@ pub async fn open_study(
         Some(series) => ListScope::Series(study.clone(), series.clone()),
         None => ListScope::Study(study.clone()),
     };
-    let is_selected = |key: &ObjectKey| series.is_none() || key.series() == series;
-    let records = queued_records(archive, tenant, Some(study), &is_selected).await?;
-    let patients = queued::patients(&records, study);
-    let (mut view, covered_index) =
-        request_view(archive, tenant, study, intent, patients.clone()).await?;
+    let (mut view, covered_index) = request_view(archive, tenant, study, intent).await?;
     let freshness = match covered_index {
         // The study has versions in the trash, or the node runs an earlier release.
         LogIndex(0) => Freshness::Linearizable,
         index => Freshness::AtLeast(index),
     };
-    let (mut versions, documents): (Vec<_>, _) = objects(archive, tenant, scope, freshness)
+    let (versions, documents): (Vec<_>, _) = objects(archive, tenant, scope, freshness)
         .await?
         .into_iter()
         .partition(|version| version.commit.key.is_instance());
@@ -141,9 +134,8 @@ pub async fn open_study(
         .iter()
         .any(|version| !is_covered(version, covered_index))
     {
-        view = study_view(archive, tenant, study, patients).await?;
+        view = study_view(archive, tenant, study).await?;
     }
-    queued::merge(&mut versions, records);
     let (hidden, instances) = versions
         .into_iter()
         .partition(|version| view.hides(version));
@@ -166,15 +158,12 @@ pub async fn instance_with_view(
     key: &ObjectKey,
     study: &Uid,
 ) -> Result<(CommittedVersion, OutgoingView), RequestError> {
-    if let Some(record) = queued::find(archive, key).await? {
-        return Box::pin(queued_instance_with_view(archive, record, study)).await;
-    }
-    let view = request_view(archive, &key.tenant, study, Intent::Inspect, Vec::new());
+    let view = request_view(archive, &key.tenant, study, Intent::Inspect);
     // The error of the lookup takes precedence.
     let (version, view) = try_join(archive.lookup(key, None), view.map(Ok)).await?;
     let (mut view, covered_index) = view?;
     if !is_covered(&version, covered_index) {
-        view = study_view(archive, &key.tenant, study, Vec::new()).await?;
+        view = study_view(archive, &key.tenant, study).await?;
     }
     Ok((version, view))
 }
@@ -183,45 +172,6 @@ pub async fn instance_with_view(
 /// again keeps its original index, so it may have done so after the view was computed.
 fn is_covered(version: &CommittedVersion, covered_index: LogIndex) -> bool {
     version.index <= covered_index && version.highest_version.is_none()
-}
-
-async fn queued_instance_with_view(
-    archive: &Archive,
-    record: CommittedVersion,
-    study: &Uid,
-) -> Result<(CommittedVersion, OutgoingView), RequestError> {
-    let key = record.key();
-    let mut versions = match archive.lookup(&key, None).await {
-        Ok(stored) => vec![stored],
-        Err(error) if error.class == Class::NotFound => Vec::new(),
-        Err(error) => return Err(error),
-    };
-    queued::merge(&mut versions, vec![record]);
-    let view = study_view(
-        archive,
-        &key.tenant,
-        study,
-        queued::patients(&versions, study),
-    )
-    .await?;
-    Ok((versions.swap_remove(0), view))
-}
-
-/// Returns the provisional records of the selected queued instances.
-async fn queued_records(
-    archive: &Archive,
-    tenant: &Tenant,
-    study: Option<&Uid>,
-    is_selected: &(dyn Fn(&ObjectKey) -> bool + Sync),
-) -> Result<Vec<CommittedVersion>, RequestError> {
-    if !queued::is_relevant(archive) {
-        return Ok(Vec::new());
-    }
-    let (mut instances, memory) = queued::list(archive, tenant, study).await?;
-    instances.retain(|instance| is_selected(&instance.key));
-    let records = Vec::from_iter(instances.into_iter().map(queued::provisional_record));
-    keep_versions(memory, &records).await?;
-    Ok(records)
 }
 
 /// Lists the stored instances in `scope`, including the hidden ones. Any replica can respond, so
@@ -280,16 +230,12 @@ pub async fn locate(
     uids: &[Uid],
 ) -> Result<Vec<CommittedVersion>, RequestError> {
     let mut instances = Vec::new();
-    let requested = BTreeSet::from_iter(uids);
-    let is_requested = |key: &ObjectKey| key.instance().is_some_and(|uid| requested.contains(uid));
-    let records = queued_records(archive, tenant, None, &is_requested).await?;
     for batch in uids.chunks(LIST_ROWS_MAX) {
         let memory = budget::reserve(batch.len() as u64 * ROW_ESTIMATE_BYTES).await?;
         let mut versions = archive.locate(tenant, batch).await?;
         keep_versions(memory, &versions).await?;
         instances.append(&mut versions);
     }
-    queued::merge(&mut instances, records);
     Ok(instances)
 }
 
@@ -305,13 +251,12 @@ pub async fn apply_view(
     study: &Uid,
     instances: &mut Vec<CommittedVersion>,
 ) -> Result<OutgoingView, RequestError> {
-    let view = study_view(archive, tenant, study, queued::patients(instances, study)).await?;
+    let view = study_view(archive, tenant, study).await?;
     instances.retain(|version| !view.hides(version));
     Ok(view)
 }
 
 /// Returns the outgoing view of a study. Its memory stays reserved until the current request ends.
-/// The view covers the stored instances, and the queued instances of `queued_patients`.
 ///
 /// # Errors
 ///
@@ -320,9 +265,8 @@ pub async fn study_view(
     archive: &Archive,
     tenant: &Tenant,
     study: &Uid,
-    queued_patients: Vec<v1::QueuedPatient>,
 ) -> Result<OutgoingView, RequestError> {
-    let (view, _) = request_view(archive, tenant, study, Intent::Inspect, queued_patients).await?;
+    let (view, _) = request_view(archive, tenant, study, Intent::Inspect).await?;
     Ok(view)
 }
 
@@ -336,14 +280,12 @@ pub async fn request_view(
     tenant: &Tenant,
     study: &Uid,
     intent: Intent,
-    queued_patients: Vec<v1::QueuedPatient>,
 ) -> Result<(OutgoingView, LogIndex), RequestError> {
     let study = ObjectScope::for_study(tenant, study.clone());
     let request = v1::GetStudyViewRequest {
         scope: study.to_string(),
         as_of_millis: archive.reader().as_of().map(|time| time.0),
         precedes_read: intent == Intent::Read,
-        queued_patients,
         ..Default::default()
     };
     let response: v1::StudyView = archive.call(request).await?;

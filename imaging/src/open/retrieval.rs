@@ -23,7 +23,6 @@ use pacsvault_net::budget::Reservation;
 use pacsvault_ports::peer::{Freshness, RequestError};
 
 use super::{decode_ahead::DecodeAhead, listing, outgoing::StoredFile};
-use crate::queued;
 use crate::storage::Archive;
 
 /// How long one lookup covers the other instances of its study.
@@ -65,9 +64,6 @@ pub async fn open(
     offset_bytes: u64,
     len_bytes: Option<u64>,
 ) -> Result<StoredFile, RequestError> {
-    if let Some(content) = queued::open(archive, version, offset_bytes, len_bytes) {
-        return Ok(StoredFile(content));
-    }
     let query = GetQuery {
         key: version.key(),
         version: Some(version.version),
@@ -81,9 +77,8 @@ pub async fn open(
 impl Retrieval {
     pub fn new(archive: &Archive, versions: Vec<CommittedVersion>, priority: Priority) -> Self {
         let mut memory = Reservation::empty();
-        let can_read_ahead = versions.len() > 1
-            && !versions.iter().any(queued::is_queued)
-            && memory.try_grow_spare_to(listing::memory_bytes(&versions));
+        let can_read_ahead =
+            versions.len() > 1 && memory.try_grow_spare_to(listing::memory_bytes(&versions));
         Self {
             archive: archive.clone(),
             downloads: can_read_ahead
@@ -136,7 +131,6 @@ impl Retrieval {
         self.last_check = None;
         if let Some((version, content)) = &mut opened
             && content.is_ok()
-            && !queued::is_queued(version)
             && let Err(error) = self.check_access(version).await
         {
             *content = Err(error);

@@ -15,7 +15,7 @@ use pacsvault_api::{
     dicom_service_server::{DicomService, DicomServiceServer},
     store_request::Part,
 };
-use pacsvault_coordinator::Coordinator;
+use pacsvault_coordinator::{Coordinator, isolation::quorum_required};
 use pacsvault_dicom::{Attribute, lookup_searchable, lookup_searchable_by_name};
 use pacsvault_imaging::{
     accept::{self, StoreOptions},
@@ -53,13 +53,22 @@ const PAGE_ROWS_MAX: u32 = 200;
 /// Returns the current cluster configuration.
 pub type ConfigSource = Box<dyn Fn() -> Arc<ClusterConfig> + Send + Sync>;
 
+/// Returns whether the node has detected that it cannot reach a quorum.
+pub type IsolationSource = Box<dyn Fn() -> bool + Send + Sync>;
+
 /// Returns the service, which uses the node's own `coordinator`.
-pub fn routes(coordinator: Coordinator, env: SharedEnv, config: ConfigSource) -> Routes {
+pub fn routes(
+    coordinator: Coordinator,
+    env: SharedEnv,
+    config: ConfigSource,
+    is_isolated: IsolationSource,
+) -> Routes {
     budget::install(BUDGET_BYTES, u64::MAX);
     let service = Service {
         coordinator,
         env,
         config,
+        is_isolated,
     };
     Routes::new(DicomServiceServer::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
@@ -68,6 +77,7 @@ struct Service {
     coordinator: Coordinator,
     env: SharedEnv,
     config: ConfigSource,
+    is_isolated: IsolationSource,
 }
 
 impl Service {
@@ -132,6 +142,10 @@ impl DicomService for Service {
         request: Request<Streaming<api::StoreRequest>>,
     ) -> Result<Response<api::StoreResponse>, Status> {
         self.require(Right::Store)?;
+        // The write would otherwise wait for the other sites, and could end with an unknown outcome.
+        if (self.is_isolated)() {
+            return Err(status_from_error(&quorum_required()));
+        }
         self.serve(request, store).await
     }
 

@@ -15,7 +15,7 @@ use crate::{
     jobs::{self, runner::StudyEditor},
     key_rotation,
     local::{GovernanceParts, LocalNode},
-    maintenance, protection, queue, review, usage,
+    maintenance, protection, review, usage,
 };
 
 /// Access control, auditing and retention on one node. Serve requests through
@@ -34,8 +34,12 @@ impl Governance {
 
     /// Performs background maintenance for as long as the node runs.
     pub async fn run(self: Arc<Self>) {
-        let reclamation = queue::reclaim_periodically(&self.node);
-        futures::future::join(maintenance::run(&self.node), reclamation).await;
+        maintenance::run(&self.node).await;
+    }
+
+    /// Returns whether this node has detected that it cannot reach a quorum.
+    pub fn is_isolated(&self) -> bool {
+        self.node.is_isolated()
     }
 
     /// Runs the jobs while this node is the leader. Without `editor`, steps that write to studies fail.
@@ -102,13 +106,6 @@ impl Governance {
         if let Some(isolation) = &self.node.parts.isolation {
             warnings.extend(isolation.warnings());
         }
-        warnings.extend(
-            self.node
-                .parts
-                .queue
-                .iter()
-                .flat_map(|store| store.warnings()),
-        );
         warnings.extend(key_rotation::warning(&self.node).unwrap_or_default());
         warnings
     }

@@ -38,8 +38,8 @@ use crate::{
     governance::Governance,
     identity, isolated, jobs, key_rotation,
     local::LocalNode,
-    members, patients, proposals, protection, quarantine, queue, retention, review, shard_access,
-    share, usage, weak_settings,
+    members, patients, proposals, protection, quarantine, retention, review, shard_access, share,
+    usage, weak_settings,
 };
 
 /// How long a shard read waits for a leader to confirm the policy. The reader can use other shards,
@@ -547,27 +547,6 @@ async fn dispatch(
             .await?
             .into_reply(Reply::ReportAuthenticationFailures)
         }
-        Request::WriteQueueEntry(request) => Box::pin(queue::write(context, *request))
-            .await?
-            .into_reply(Reply::WriteQueueEntry),
-        Request::ListQueue(request) => Box::pin(queue::list(context, *request))
-            .await?
-            .into_reply(Reply::ListQueue),
-        Request::InspectQueue(request) => Box::pin(queue::inspect(context, *request))
-            .await?
-            .into_reply(Reply::InspectQueue),
-        Request::ReadQueueEntry(request) => Box::pin(queue::read(context, *request))
-            .await?
-            .into_reply(Reply::ReadQueueEntry),
-        Request::ForwardQueueEntry(request) => Box::pin(queue::forward(context, *request))
-            .await?
-            .into_reply(Reply::ForwardQueueEntry),
-        Request::RetryQueueEntry(request) => Box::pin(queue::retry(context, *request))
-            .await?
-            .into_reply(Reply::RetryQueueEntry),
-        Request::DiscardQueueEntry(request) => Box::pin(queue::discard(context, *request))
-            .await?
-            .into_reply(Reply::DiscardQueueEntry),
         Request::OpenShare(_) => {
             return Err(denied("this operation requires the secret of a share link"));
         }
@@ -578,14 +557,6 @@ async fn dispatch(
             shard_access::authorize_cache_use(context, &request).await?;
             let reply = if matches!(request, Request::GetShard(_) | Request::PutShard(_)) {
                 shard_access::serve(context, request).await?
-            } else if let Request::GetSweepStatus(status) = &request {
-                let erased = status.erasure.unwrap_or_default().into();
-                let queued = Box::pin(queue::erasure_location(context.node, erased)).await?;
-                let mut reply = context.call_service(request).await?;
-                if let Reply::GetSweepStatus(status) = &mut reply {
-                    status.locations.extend(queued);
-                }
-                reply
             } else if let Request::SendGatewayHeartbeat(heartbeat) = request {
                 Box::pin(config::serve_heartbeat(context, heartbeat)).await?
             } else if matches!(request, Request::Health) {

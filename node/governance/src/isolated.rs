@@ -84,11 +84,7 @@ pub fn add_status(node: &LocalNode, reply: &mut Reply) {
     };
     match reply {
         Reply::Ping(response) => response.isolation = isolation.status(),
-        Reply::SendGatewayHeartbeat(response) => {
-            response.isolation = isolation.status();
-            let queue = node.parts.queue.as_ref();
-            response.queued_instances = queue.map_or(0, |store| store.usage().queued);
-        }
+        Reply::SendGatewayHeartbeat(response) => response.isolation = isolation.status(),
         Reply::GetSweepStatus(response) if !isolation.is_merged() => {
             response.locations.push(v1::ErasureLocation {
                 kind: v1::ErasureLocationKind::Catalog.into(),

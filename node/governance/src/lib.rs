@@ -53,7 +53,6 @@ mod patients;
 mod proposals;
 mod protection;
 mod quarantine;
-mod queue;
 mod recent_records;
 mod retention;
 mod review;

@@ -26,7 +26,7 @@ use pacsvault_ports::{
         extract_reply,
     },
 };
-use pacsvault_site::{isolation::Isolation, queue::QueueStore};
+use pacsvault_site::isolation::Isolation;
 
 use crate::{
     error::Error, failure_quota::Failures, gateway_reports::GatewayReports,
@@ -71,8 +71,6 @@ pub struct GovernanceParts {
     /// The encryption keys. A node without a keyring can still perform the operations that do not
     /// identify a patient.
     pub keys: Arc<Keys>,
-    /// The store-and-forward queue, if the node has one.
-    pub queue: Option<Arc<QueueStore>>,
     pub trust: Box<dyn TrustProvider>,
     /// Without this component, the node never serves stale reads.
     pub isolation: Option<Arc<Isolation>>,

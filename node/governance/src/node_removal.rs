@@ -1,6 +1,5 @@
-//! Rejects the removal of a node that has entries in its store-and-forward queue or its audit
-//! journal. A drain does not move them, and the catalog, which makes the other checks, cannot see
-//! them.
+//! Rejects the removal of a node that has entries in its audit journal. A drain does not move them,
+//! and the catalog, which makes the other checks, cannot see them.
 
 use std::time::Duration;
 
@@ -50,19 +49,9 @@ pub async fn check_no_backlog(node: &LocalNode, command: &Command) -> Result<(),
         }
         Ok(_) | Err(_) => return Ok(()),
     };
-    for warning in &status.warnings {
-        let backlog = match warning.code {
-            ErrorCode::QueuePending | ErrorCode::QueueQuarantined => {
-                "queued or quarantined instances; review them with `pacsvault gateway queue list`"
-            }
-            ErrorCode::QueueUnavailable => {
-                "a failed queue that may contain instances; check the disk of its data_dir"
-            }
-            ErrorCode::AuditBacklog => {
-                "audit records that are not in the audit log; wait until it has merged them"
-            }
-            _ => continue,
-        };
+    let mut warnings = status.warnings.iter();
+    if warnings.any(|warning| warning.code == ErrorCode::AuditBacklog) {
+        let backlog = "audit records that are not in the audit log; wait until it has merged them";
         return Err(failure(Class::Reject, ErrorCode::Rejected, backlog));
     }
     Ok(())

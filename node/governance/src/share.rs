@@ -385,7 +385,6 @@ impl ShareAccess<'_> {
             | Request::ReportStudyUse(_) => self.context.call_service(request).await,
             Request::GetStudyView(mut request) => {
                 // These would reveal the rules of patients who are not in the shared study.
-                request.queued_patients.clear();
                 request.presented_as.clear();
                 request.find_disputes = false;
                 let (mut view, covered_index) =

@@ -23,8 +23,6 @@ use pacsvault_ports::peer::{Freshness, List, ListScope};
 
 use crate::{assessment, context::RequestContext, error::Error, local::LocalNode, review};
 
-const QUEUED_PATIENTS_MAX: usize = 64;
-
 /// Returns the study that `request` names.
 pub fn requested_study(request: &v1::GetStudyViewRequest) -> Result<ObjectScope, Error> {
     Ok(parse_text("scope", &request.scope)?)
@@ -47,7 +45,6 @@ pub async fn compute(
         .study()
         .cloned()
         .ok_or_else(|| InvalidField::new("scope", "must identify a study"))?;
-    let queued = queued_patients(request)?;
     let as_of = request.as_of_millis.map(WallMillis);
     wait_for_writes(node, &scope, as_of.map_or(freshness, Freshness::AsOf)).await?;
     review::identify_patients(context, [scope.clone()].into_iter()).await?;
@@ -91,7 +88,6 @@ pub async fn compute(
             tenant,
         };
         let mut study = Study::load(registry, &uid, as_of)?;
-        study.cover_queued(&queued)?;
         study.view.open_conflicts = open_conflicts;
         if finds_disputes {
             study.view.disputed = disputed_instances(&study)?;
@@ -119,16 +115,6 @@ pub async fn wait_for_writes(
         .await?;
     }
     Ok(())
-}
-
-fn queued_patients(request: &v1::GetStudyViewRequest) -> Result<Vec<GroupAttributes>, Error> {
-    if request.queued_patients.len() > QUEUED_PATIENTS_MAX {
-        return Err(InvalidField::new("queued_patients", "has too many patients").into());
-    }
-    let patients = request.queued_patients.iter().cloned();
-    Ok(patients
-        .map(|patient| patient.attributes.into_iter().map(Into::into).collect())
-        .collect())
 }
 
 /// Builds the response from the results of [`compute`].

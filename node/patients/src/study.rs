@@ -78,20 +78,6 @@ impl<'a> Study<'a> {
         Ok(study)
     }
 
-    /// Extends the view to instances that are not in the catalog yet, given their patient attributes.
-    ///
-    /// # Errors
-    ///
-    /// See [`Study::load`].
-    pub fn cover_queued(&mut self, queued: &[GroupAttributes]) -> Result<(), Error> {
-        self.load_rules(queued)?;
-        let corrected = queued
-            .iter()
-            .map(|group| self.view.corrected_attributes(group));
-        let corrected = Vec::from_iter(corrected);
-        self.load_rules(&corrected)
-    }
-
     /// Adds the rules of the patients in `groups` to the view.
     fn load_rules(&mut self, groups: &[GroupAttributes]) -> Result<(), Error> {
         for id in BTreeSet::from_iter(

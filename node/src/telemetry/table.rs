@@ -302,21 +302,6 @@ pub const SECTIONS: &[Section] = &[
                 "1 while the node is in isolated mode because it cannot reach a quorum.",
             ),
             gauge(
-                "pacsvault_queue_instances",
-                &["state"],
-                "Entries in the store-and-forward queue that are `queued` or `quarantined`.",
-            ),
-            gauge(
-                "pacsvault_queue_used_bytes",
-                &[],
-                "Disk space of the entries in the store-and-forward queue.",
-            ),
-            gauge(
-                "pacsvault_queue_capacity_bytes",
-                &[],
-                "Configured size of the store-and-forward queue.",
-            ),
-            gauge(
                 "pacsvault_audit_journal_bytes",
                 &[],
                 "Size of the audit journal segments that have not been merged into the audit log.",

@@ -177,10 +177,10 @@ def crashing_node(env):
 def configuration_typo(env):
     """Misspelled node and gateway settings stop no node and no gateway."""
     before = ready_processes(env, NODES, GATEWAYS)
-    typos = {"max_size=5GiB": "max_sise=5GiB,gateway.config.dicom.max_asociations=9"}
+    typos = {"max_journal_size=1GiB": "max_journal_sise=1GiB,gateway.config.dicom.max_asociations=9"}
     env.run_block("change-setting", typos | WITHOUT_WAITING)
     message = wait_for_failed_check(env)
-    assert "max_sise" in message or "max_asociations" in message, message
+    assert "max_journal_sise" in message or "max_asociations" in message, message
     time.sleep(UNATTENDED_S)
     assert ready_processes(env, NODES, GATEWAYS) == before
     recreate_pod(env, "pacsvault-c-1")
@@ -369,7 +369,7 @@ def is_rejected(endpoint, ae_title=MODALITY, source_address=""):
 
 
 def set_values(env, assignments):
-    env.run_block("change-setting", {"node.config.forward_queue.max_size=5GiB": assignments} | WITHOUT_WAITING)
+    env.run_block("change-setting", {"node.config.isolation.max_journal_size=1GiB": assignments} | WITHOUT_WAITING)
 
 
 def request_load_balancer(env):

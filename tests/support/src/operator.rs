@@ -23,7 +23,7 @@ const LAYOUT_TIMEOUT: Duration = Duration::from_secs(2);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns a request that proposes `command` on behalf of an operator.
-pub fn operator_proposal(command: &Command) -> Request {
+fn operator_proposal(command: &Command) -> Request {
     let origin = Origin::new(Principal::Operator("tests".to_owned()), RequestId::new(0));
     Request::Propose(Proposal::new(origin, [command.clone()]))
 }

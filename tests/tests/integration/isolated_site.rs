@@ -1,5 +1,6 @@
 //! Isolates a site during C-STORE and retrieval, kills and restarts its processes, and reconnects
-//! it. The steps and their checks are in `tests/tests/tools/isolated_site.py`.
+//! it. Every entry point must reject writes with a temporary status until then, and accept them
+//! afterward. The steps and their checks are in `tests/tests/tools/isolated_site.py`.
 //! `site_cache.py` checks the cache on which such a site depends.
 
 use std::{path::Path, process::Command};
@@ -15,11 +16,6 @@ fn isolated_site_keeps_working_without_losing_data() -> anyhow::Result<()> {
 #[test]
 fn site_cache_follows_changes_to_studies() -> anyhow::Result<()> {
     run_script("site_cache.py")
-}
-
-#[test]
-fn queue_of_a_removed_site_is_recoverable() -> anyhow::Result<()> {
-    run_script("removed_site.py")
 }
 
 fn run_script(name: &str) -> anyhow::Result<()> {

@@ -29,7 +29,6 @@ mod disaster_recovery_buckets;
 mod disk_stalls;
 mod enrollment;
 mod entry_points;
-mod forward_queue;
 mod forwarder;
 mod full_disks;
 mod gateway_health;

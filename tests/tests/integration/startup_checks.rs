@@ -353,7 +353,7 @@ fn node_reports_failed_optional_components_instead_of_stopping() -> anyhow::Resu
         let data_dir = cluster.processes.nodes[0]
             .config_path
             .with_file_name("data");
-        for name in ["isolation", "queue", "site-cache"] {
+        for name in ["isolation", "site-cache"] {
             let path = data_dir.join(name);
             if path.exists() {
                 fs::remove_dir_all(&path)?;
@@ -373,7 +373,6 @@ fn node_reports_failed_optional_components_instead_of_stopping() -> anyhow::Resu
                 "PV-COMPONENT-FAILED",
                 "absent.token",
                 "data/isolation",
-                "data/queue",
                 "data/site-cache",
             ],
         )

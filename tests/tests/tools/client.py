@@ -20,7 +20,7 @@ def open_channel(address, ca, cert, key):
     read = lambda path: open(path, "rb").read()
     credentials = grpc.ssl_channel_credentials(read(ca), read(key), read(cert))
     # A shard can be as large as 16 MiB.
-    return grpc.secure_channel(address, credentials, [("grpc.max_receive_message_length", 1 << 25)])
+    return grpc.secure_channel(address, credentials, [("grpc.max_receive_message_length", 1 << 25), ("grpc.enable_http_proxy", 0)])
 
 
 def reflect(channel, **request):

@@ -20,6 +20,7 @@ import sys
 import tarfile
 import tempfile
 import time
+import urllib.error
 import urllib.request
 import zipfile
 from pathlib import Path
@@ -44,7 +45,6 @@ REPOSITORY = "--repo backup --password-file password"
 PACKED = "2.25.1"
 UNPACKED = "2.25.2"
 TRASHED = "2.25.3"
-QUEUED = "2.25.4"
 NEW = "2.25.5"
 CORRECTED_NAME = "Corrected^Name"
 S3_OBJECTS = {"simple": b"a simple object", "multipart": b"the only part of an upload"}
@@ -167,6 +167,17 @@ class Cluster:
         with opener.open(f"http://{self.addresses['web']}{path}", body, TIMEOUT_S) as response:
             return response.read()
 
+    def is_listed_stale(self, study):
+        """Searches for a study, and returns whether an isolated node has served the request."""
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        url = f"http://{self.addresses['web']}/dicom-web/studies/{study}/instances"
+        try:
+            with opener.open(url, timeout=TIMEOUT_S) as response:
+                return "PV-SITE-ISOLATED" in str(response.headers.get_all("Warning"))
+        except urllib.error.HTTPError as error:
+            assert error.code == 503, error
+            return False
+
     def store(self, study):
         """Sends an instance with C-STORE, and returns whether it was accepted."""
         modality = AE("CT1")
@@ -288,7 +299,7 @@ def write_archive(cluster, archive):
     write_configuration(cluster)
     cluster.initialize()
     cluster.run("cluster config set packing.idle_after=1d packing.max_wait=1d")
-    cluster.run("gateway peer add CT1 --source-addresses 127.0.0.1 --allow store --store-and-forward")
+    cluster.run("gateway peer add CT1 --source-addresses 127.0.0.1 --allow store --accept-private")
     cluster.run("health --wait")
     Path("access-key.json").write_text(cluster.run("access key create golden --json"))
     cluster.start("gateway")
@@ -298,14 +309,11 @@ def write_archive(cluster, archive):
     cluster.request(f"/dicom-web/studies/{PACKED}")
     cluster.run("storage scrub start --wait")
 
-    # One node shuts down cleanly, and the others crash. The last node is isolated, so it leaves a queue entry
-    # and an audit journal.
+    # One node shuts down cleanly, and the others crash. The last node is isolated, so it leaves an audit journal.
     cluster.stop("c1")
     cluster.kill("b1")
-    cluster.wait_until("the instance is queued", lambda: cluster.store(QUEUED))
-    cluster.request(f"/dicom-web/studies/{QUEUED}")
+    cluster.wait_until("an isolated node serves a search", lambda: cluster.is_listed_stale(UNPACKED))
     cluster.kill("gateway", "a1")
-    assert queue_entries(), "the queue is empty"
 
     with tarfile.open(archive, "x:xz") as tar:
         for path in sorted(Path().iterdir()):
@@ -318,10 +326,6 @@ def prepare_member(member):
     member.mtime = int(WRITTEN_AT.timestamp())
     # RocksDB's diagnostic logs describe the machine, and are never read.
     return None if Path(member.name).name.startswith("LOG") else member
-
-
-def queue_entries():
-    return list(Path("nodes/a1/data/queue").glob("*.entry.*"))
 
 
 def extract(cluster, archive):
@@ -364,7 +368,7 @@ def check_contents(cluster):
     cluster.wait_until("a search finds the study", lambda: UNPACKED in cluster.run(search, check=False))
     assert "golden-hold" in cluster.run(f"explain {PACKED}")
     assert "golden-rule" in cluster.run("retention list")
-    assert "true" in cluster.run("cluster config get peers.CT1.store_and_forward")
+    assert "true" in cluster.run("cluster config get peers.CT1.accept_private")
     with cluster.s3() as s3:
         for key, content in S3_OBJECTS.items():
             response = s3.get_object(Bucket="golden", Key=key)
@@ -385,13 +389,11 @@ def check_upgrade(cluster):
     shared = zipfile.ZipFile(io.BytesIO(cluster.request("/share/download", f"secret={secret}".encode())))
     assert any(make_instance(PACKED).PixelData in shared.read(name) for name in shared.namelist())
 
-    cluster.wait_until("the queue is empty", lambda: not queue_entries())
     assert cluster.store(NEW), "a new instance was rejected"
-    for study in [QUEUED, NEW]:
-        [content] = download(cluster, study)
-        assert pydicom.dcmread(io.BytesIO(content)) == make_instance(study), f"study {study} differs"
+    [content] = download(cluster, NEW)
+    assert pydicom.dcmread(io.BytesIO(content)) == make_instance(NEW), f"study {NEW} differs"
 
-    cluster.wait_until("the journal is merged", lambda: "journaled_by" in cluster.run(f"security audit export --study {QUEUED}"))
+    cluster.wait_until("the journal is merged", lambda: "journaled_by" in cluster.run(f"security audit export --study {UNPACKED}"))
     cluster.run("security audit verify --checkpoint checkpoint.json")
     cluster.run(f"backup run {REPOSITORY}")
     # A node replaces a catalog that it cannot read with the leader's, which would hide an incompatibility.

@@ -7,6 +7,7 @@ A failed check does not stop the others.
 
 import contextlib
 import http.client
+import io
 import itertools
 import json
 import os
@@ -20,6 +21,13 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
+import boto3
+import grpc
+from botocore.config import Config
+from botocore.exceptions import ClientError
+from client import load_schema, open_channel
+from google.protobuf import message_factory
+from injector.cluster import NODE_PORT
 from injector.faults import killed
 from injector.system import wait_until
 from pydicom import Dataset, FileMetaDataset
@@ -47,20 +55,21 @@ from testbed import (
 ROUND_TRIP_MS = 10
 RESUME_LIMIT_S = 10
 FAILURE_LIMIT_S = 2
+REJECTION_LIMIT_S = 5
 REQUEST_TIMEOUT_S = 30
 RECOVERY_TIMEOUT_S = 90
 LOAD_INTERVAL_S = 0.25 if os.environ.get("PACSVAULT_FULL") else 0.5
 PROBE_INTERVAL_S = 0.25
-QUEUE_BYTES = 32 << 20
 SUCCESS = 0
 OUT_OF_RESOURCES = 0xA700
 CANNOT_PERFORM_SUBOPERATIONS = 0xA702
 STALE_CODE = "PV-SITE-ISOLATED"
 AUDIT_VERIFIER = Path(__file__).resolve().parents[3] / "docs/verify_audit.py"
+BUCKET = "isolated"
 
-# The AE titles. Only the first has store-and-forward.
+# The AE titles.
 MODALITY = "MODALITY"
-STRICT = "STRICT"
+WORKSTATION = "WORKSTATION"
 
 # These studies are stored in another site before the isolation.
 VIEWED = "2.25.1"
@@ -68,12 +77,10 @@ PRIOR = "2.25.2"
 UNCACHED = "2.25.3"
 # The modality sends this study of the prior's patient throughout the scenario.
 CURRENT = "2.25.4"
-# These studies start during the isolation. The last one gets different content on each side.
-QUEUED = "2.25.5"
-REFUSED = "2.25.6"
-CONFLICTING = "2.25.7"
-# This study is queued under an ID that has been merged into the patient of the viewed study.
-MERGED = "2.25.8"
+# The isolated site rejects this study, and stores it when it is sent again after the reconnection.
+RESENT = "2.25.5"
+# Another site stores this study during the isolation.
+REMOTE = "2.25.6"
 
 
 def data_set(**values):
@@ -114,6 +121,12 @@ def image(study, number, side=128):
 
 def encode(dataset):
     return dsutils.encode(dataset, is_implicit_vr=False, is_little_endian=True)
+
+
+def file_of(dataset):
+    file = io.BytesIO()
+    dataset.save_as(file, enforce_file_format=True)
+    return file.getvalue()
 
 
 def assert_contains(data_sets, images):
@@ -189,14 +202,21 @@ class Gateway:
             self.acknowledged.append(dataset)
         return response
 
-    def store(self, ae_title, dataset, expected=SUCCESS):
+    def store(self, ae_title, dataset):
         response = self.try_store(ae_title, dataset)
-        assert response.get("Status") == expected, response
+        assert response.get("Status") == SUCCESS, response
+
+    def stow(self, dataset):
+        """Returns the HTTP status."""
+        connection = http.client.HTTPConnection(self.host.config()["web"]["listen"], timeout=REQUEST_TIMEOUT_S)
+        with contextlib.closing(connection):
+            connection.request("POST", "/dicom-web/studies", file_of(dataset), self.headers | {"Content-Type": "application/dicom"})
+            return connection.getresponse().status
 
     def c_get(self, study):
         received = []
         roles = [build_role(CTImageStorage, scp_role=True)]
-        with self.associate(STRICT, ext_neg=roles, evt_handlers=[(evt.EVT_C_STORE, receive, [received])]) as association:
+        with self.associate(WORKSTATION, ext_neg=roles, evt_handlers=[(evt.EVT_C_STORE, receive, [received])]) as association:
             *_, (status, _) = association.send_c_get(study_query(study), Get)
         return status, received
 
@@ -208,6 +228,57 @@ def study_query(study):
 def receive(event, received):
     received.append(event.request.DataSet.getvalue())
     return SUCCESS
+
+
+class Senders:
+    """One sender for each entry point of a site. A sender makes one attempt with its own image, and returns the status."""
+
+    def __init__(self, testbed, gateway, node):
+        self.gateway = gateway
+        self.images = [image(RESENT, number, side=16) for number in range(3)]
+        self.object = random.randbytes(1000)
+
+        testbed.cli("access grant web/token reader writer")
+        [key] = testbed.cli(f"access key create sender --bucket {BUCKET}")
+        session = boto3.Session(key["access_key_id"], key["secret_access_key"], region_name="us-east-1")
+        config = Config(proxies={}, retries={"total_max_attempts": 1})
+        self.s3 = session.client("s3", endpoint_url=f"http://{gateway.host.address}:9000", config=config)
+        self.s3.create_bucket(Bucket=BUCKET)
+
+        self.node_address = f"{node.address}:{NODE_PORT}"
+        self.credentials = [testbed.pki / name for name in ("ca.pem", "operator-admin.pem", "operator-admin.key")]
+
+    def entry_points(self):
+        """Returns each sender with its temporary status and its status of success."""
+        return [
+            (self.c_store, OUT_OF_RESOURCES, SUCCESS),
+            (self.stow, 503, 200),
+            (self.s3_put, 503, 200),
+            (self.grpc_store, grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.OK),
+        ]
+
+    def c_store(self):
+        with self.gateway.associate(MODALITY) as association:
+            return association.send_c_store(self.images[0]).get("Status")
+
+    def stow(self):
+        return self.gateway.stow(self.images[1])
+
+    def s3_put(self):
+        try:
+            response = self.s3.put_object(Bucket=BUCKET, Key="object", Body=self.object)
+        except ClientError as error:
+            response = error.response
+        return response["ResponseMetadata"]["HTTPStatusCode"]
+
+    def grpc_store(self):
+        # A failed connection also has the status UNAVAILABLE, so each attempt first uses a new channel for reflection.
+        with open_channel(self.node_address, *self.credentials) as channel:
+            pool = load_schema(channel, "pacsvault.dicom.v1.DicomService")
+            request = message_factory.GetMessageClass(pool.FindMessageTypeByName("pacsvault.dicom.v1.StoreRequest"))
+            store = channel.stream_unary("/pacsvault.dicom.v1.DicomService/Store", request_serializer=request.SerializeToString)
+            parts = [request(header={"tenant": "main"}), request(data=file_of(self.images[2]))]
+            return store.future(iter(parts), timeout=REQUEST_TIMEOUT_S).code()
 
 
 class Scenario:
@@ -224,15 +295,15 @@ class Scenario:
 
         address = testbed.network.client_address
         # With allow-degraded, missing redundancy cannot hide a premature commitment.
-        settings = f'address = "{address}:{DICOM_PORT}"\nstore_and_forward = true\nstorage_commitment = "allow-degraded"'
-        queue = f'[forward_queue]\nmax_size = "{QUEUE_BYTES >> 20}MiB"\n'
+        settings = f'address = "{address}:{DICOM_PORT}"\nstorage_commitment = "allow-degraded"'
         testbed.network.set_round_trip(ROUND_TRIP_MS)
-        testbed.start(MANUAL_PACKING + peer_config(MODALITY, settings) + peer_config(STRICT), lambda _: SITE_CACHE + queue)
+        testbed.start(MANUAL_PACKING + peer_config(MODALITY, settings) + peer_config(WORKSTATION), lambda _: SITE_CACHE)
         self.site = testbed.leader().site
         self.nodes = testbed.select("node", site=self.site)
         remote_site = next(site for site in SITES if site != self.site)
         self.local = Gateway(testbed, self.site)
         self.remote = Gateway(testbed, remote_site)
+        self.senders = Senders(testbed, self.local, self.nodes[0])
 
         listener = AE(MODALITY)
         listener.add_supported_context(CTImageStorage, ExplicitVRLittleEndian)
@@ -252,8 +323,6 @@ class Scenario:
         self.log(f"Isolating site {self.site}")
         with self.testbed.network.isolate(self.site):
             self.check(self.reads_resume_in_time)
-            self.check(self.instances_are_queued)
-            self.check(self.merge_applies_to_queued_instance)
             self.check(self.other_sites_keep_working)
             self.check_isolated_operation()
 
@@ -261,33 +330,31 @@ class Scenario:
                 self.log("Restarting the site's processes after SIGKILL")
             self.check(self.site_serves_after_restart)
             self.check_isolated_operation()
-            self.check(self.full_queue_refuses_instance)
 
         self.log("Reconnected the site")
         self.check(self.normal_operation_resumes)
         self.load_stopped.set()
         self.check(self.load_saw_no_wrong_result, load)
         self.check(self.gateway_stayed_ready)
-        self.check(self.only_conflicting_instance_is_quarantined)
-        for study in (VIEWED, PRIOR, UNCACHED, CURRENT, QUEUED):
+        self.check(self.rejected_writes_are_absent)
+        self.check(self.rejected_writes_succeed_when_resent)
+        for study in (VIEWED, PRIOR, UNCACHED, CURRENT, RESENT, REMOTE):
             self.check(self.acknowledged_instances_are_present, study)
-        self.check(self.refused_instances_are_absent)
-        self.check(self.forwarded_instances_are_committed)
-        self.check(self.health_reports_queue)
+        self.check(self.acknowledged_instances_are_committed)
         self.check(self.audit_log_is_complete)
         self.check(self.audit_log_is_verifiable)
         self.check(self.no_process_panicked)
 
     def check_isolated_operation(self):
-        for study in (VIEWED, PRIOR, QUEUED):
+        for study in (VIEWED, PRIOR):
             self.check(self.dicomweb_finds, study)
             self.check(self.dicomweb_retrieves, study)
             self.check(self.dimse_finds, study)
             self.check(self.dimse_retrieves, study)
         self.check(self.uncached_study_fails_immediately)
-        self.check(self.peer_without_store_and_forward_is_refused)
-        self.check(self.queued_instances_are_not_committed)
-        self.check(self.health_reports_queue)
+        self.check(self.writes_fail_promptly_with_temporary_status)
+        self.check(self.storage_commitment_is_rejected)
+        self.check(self.health_reports_isolation)
         self.check(self.gateway_stayed_ready)
 
     def log(self, text):
@@ -308,12 +375,8 @@ class Scenario:
     def store_earlier_studies(self):
         for study in (VIEWED, PRIOR, UNCACHED):
             for number in range(4):
-                self.remote.store(STRICT, image(study, number, side=512))
+                self.remote.store(WORKSTATION, image(study, number, side=512))
         self.testbed.cli(f"storage pack run {PRIOR}")
-        earlier = image(f"{MERGED}0", 1)
-        earlier.PatientID = patient_of(MERGED)
-        self.remote.store(STRICT, earlier)
-        self.testbed.cli(f"patient merge {patient_of(MERGED)} {patient_of(VIEWED)} --reason duplicate --yes")
 
     # The load, which runs during every fault
 
@@ -399,24 +462,8 @@ class Scenario:
         self.log(f"Search resumed after {search_s:.1f} s, and retrieval after {retrieval_s:.1f} s")
         assert max(search_s, retrieval_s) <= RESUME_LIMIT_S
 
-    def instances_are_queued(self):
-        self.wait_for_next_acknowledgment()
-        for number, side in enumerate([128, 512, 1536]):
-            self.local.store(MODALITY, image(QUEUED, number, side))
-        self.local.store(MODALITY, image(CONFLICTING, 1))
-
-    def merge_applies_to_queued_instance(self):
-        # The other checks expect unchanged bytes, so this instance is not recorded as acknowledged.
-        with self.local.associate(MODALITY) as association:
-            assert association.send_c_store(image(MERGED, 1)).Status == SUCCESS
-        for resource in ("series", "metadata"):
-            (entry,) = json.loads(self.local.web(MERGED, f"/{MERGED}/{resource}").content())
-            assert entry["00100020"]["Value"] == [patient_of(VIEWED)], entry
-        for (content,) in (self.local.wado(MERGED).data_sets(), self.local.c_get(MERGED)[1]):
-            assert patient_of(VIEWED).encode() in content
-
     def other_sites_keep_working(self):
-        self.remote.store(STRICT, image(CONFLICTING, 1))
+        self.remote.store(WORKSTATION, image(REMOTE, 1))
         response = self.remote.wado(UNCACHED)
         assert_contains(response.data_sets(), self.images_of(UNCACHED))
         assert not response.is_stale
@@ -439,7 +486,7 @@ class Scenario:
         assert response.is_stale and frames.is_stale
 
     def dimse_finds(self, study):
-        with self.local.associate(STRICT) as association:
+        with self.local.associate(WORKSTATION) as association:
             *matches, (status, _) = association.send_c_find(study_query(study), Find)
         assert status.Status == SUCCESS and "out of date" in status.ErrorComment, status
         assert [match.StudyInstanceUID for _, match in matches] == [study], matches
@@ -449,7 +496,7 @@ class Scenario:
         assert status.Status == SUCCESS, status
         assert_contains(received, self.images_of(study))
         self.moved.clear()
-        with self.local.associate(STRICT) as association:
+        with self.local.associate(WORKSTATION) as association:
             *_, (status, _) = association.send_c_move(study_query(study), MODALITY, Move)
         assert status.Status == SUCCESS, status
         assert_contains(self.moved, self.images_of(study))
@@ -463,66 +510,60 @@ class Scenario:
         elapsed_s = time.monotonic() - started_at
         assert elapsed_s <= FAILURE_LIMIT_S, f"the requests failed only after {elapsed_s:.1f} s"
 
-    def peer_without_store_and_forward_is_refused(self):
-        self.local.store(STRICT, image(REFUSED, 1), OUT_OF_RESOURCES)
+    def writes_fail_promptly_with_temporary_status(self):
+        # The gateway needs only one node of the site to detect the isolation, and gRPC uses a particular one.
+        wait_until("the isolation of the node", lambda: metric(self.nodes[:1], "pacsvault_isolated") == 1, RESUME_LIMIT_S)
+        for send, temporary_status, _ in self.senders.entry_points():
+            started_at = time.monotonic()
+            status = send()
+            elapsed_s = time.monotonic() - started_at
+            assert status == temporary_status, f"{send.__name__} returned {status}"
+            assert elapsed_s <= REJECTION_LIMIT_S, f"{send.__name__} failed only after {elapsed_s:.1f} s"
 
-    def full_queue_refuses_instance(self):
-        self.local.store(MODALITY, image(REFUSED, 2, side=int((QUEUE_BYTES / 2) ** 0.5) + 1), OUT_OF_RESOURCES)
+    def storage_commitment_is_rejected(self):
+        assert not self.request_commitment(self.local, self.images_of(VIEWED))
 
-    def queued_instances_are_not_committed(self):
-        assert not self.request_commitment(self.local, self.images_of(QUEUED))
-
-        def deferrals():
-            return self.remote.host.log_path.read_text().count("queue is unreachable")
-
-        transaction = self.request_commitment(self.remote, self.images_of(QUEUED))
-        wait_until("the deferral of the report", deferrals, RECOVERY_TIMEOUT_S)
-        assert transaction and not self.committed_by_transaction
-
-    def health_reports_queue(self):
+    def health_reports_isolation(self):
         (report,) = self.testbed.cli("health", site=self.site, check=False)
-        (check,) = [check for check in report["checks"] if check["name"] == "forward-queue"]
-        assert report["status"] != "ok" and check["status"] in ("warning", "critical"), check
+        (check,) = [check for check in report["checks"] if check["name"] == "quorum"]
+        assert report["status"] == check["status"] == "critical", check
 
     def site_serves_after_restart(self):
         wait_until("readiness", lambda: self.local.host.get("/readyz")[0] == 200, RECOVERY_TIMEOUT_S)
         self.seconds_until_stale_response(self.local.qido, time.monotonic())
-        self.wait_for_next_acknowledgment()
         self.unready_responses.clear()
 
     # Checks after the reconnection
 
     def normal_operation_resumes(self):
-        # This request races with forwarding. `receive_report` checks the result.
-        images = list(self.local.acknowledged)
-        wait_until("storage commitment", lambda: self.request_commitment(self.local, images), RECOVERY_TIMEOUT_S)
-        assert_contains(self.local.wado(QUEUED).data_sets(), self.images_of(QUEUED))
+        wait_until("the reconnection of the nodes", lambda: metric(self.nodes, "pacsvault_isolated") == 0, RECOVERY_TIMEOUT_S)
         wait_until("readiness", self.local.host.is_ready, RECOVERY_TIMEOUT_S)
         self.wait_for_next_acknowledgment()
         assert not self.local.wado(VIEWED).is_stale
 
-    def only_conflicting_instance_is_quarantined(self):
-        queued = ("pacsvault_queue_instances", 'state="queued"')
-        wait_until("forwarding", lambda: metric(self.nodes, *queued) == 0, RECOVERY_TIMEOUT_S, 1)
-        entries = self.testbed.cli("gateway queue list")
-        assert [entry["state"] for entry in entries] == ["quarantined"], entries
-        assert f"/{CONFLICTING}/" in entries[0]["key"], entries
-        quarantined, stored = self.images_of(CONFLICTING)
-        assert self.local.wado(CONFLICTING).data_sets() == [encode(stored)]
-        path = self.testbed.directory / "quarantined.dcm"
-        self.testbed.cli(f"gateway queue export {entries[0]['id']} '{path}'")
-        assert data_set_of(path.read_bytes()) == encode(quarantined)
+    def rejected_writes_are_absent(self):
+        assert self.local.wado(RESENT).status == 404
+        assert "Contents" not in self.senders.s3.list_objects_v2(Bucket=BUCKET)
+
+    def rejected_writes_succeed_when_resent(self):
+        for send, temporary_status, success in self.senders.entry_points():
+            # A node can still be recovering its connections to the other sites.
+            deadline = time.monotonic() + RECOVERY_TIMEOUT_S
+            while (status := send()) == temporary_status and time.monotonic() < deadline:
+                time.sleep(PROBE_INTERVAL_S)
+            assert status == success, f"{send.__name__} returned {status}"
+        self.local.acknowledged += self.senders.images
+        assert self.senders.s3.get_object(Bucket=BUCKET, Key="object")["Body"].read() == self.senders.object
 
     def acknowledged_instances_are_present(self, study):
         for gateway in (self.remote, self.local):
             assert_contains(gateway.wado(study).data_sets(), self.images_of(study))
 
-    def refused_instances_are_absent(self):
-        assert self.local.wado(REFUSED).status == 404
-
-    def forwarded_instances_are_committed(self):
-        expected = {entry.SOPInstanceUID for entry in self.images_of(CURRENT) + self.images_of(QUEUED)}
-        committed = self.committed_uids(self.local, self.local.acknowledged)
+    def acknowledged_instances_are_committed(self):
+        # Storage commitment confirms only the instances that the modality itself has sent.
+        images = self.images_of(CURRENT) + self.senders.images[:1]
+        expected = {entry.SOPInstanceUID for entry in images}
+        committed = self.committed_uids(self.local, images)
         assert committed == expected, committed ^ expected
 
     def audit_log_is_complete(self):
@@ -535,8 +576,8 @@ class Scenario:
             for study in [record.get("resource", "").removeprefix("main/"), *record.get("studies", [])]:
                 accesses.add((record.get("client_address"), study))
                 actions.add((record.get("on_behalf_of"), record["action"], study))
-        expected = {(f"ae/{MODALITY}", action, study) for action in ("queue", "store") for study in (CURRENT, QUEUED)}
-        expected |= {(f"ae/{STRICT}", action, study) for action in ("read", "export") for study in (PRIOR, QUEUED)}
+        expected = {(f"ae/{MODALITY}", "store", study) for study in (CURRENT, RESENT)}
+        expected |= {(f"ae/{WORKSTATION}", action, study) for action in ("read", "export") for study in (VIEWED, PRIOR)}
         missing = (set(self.local.accesses) - accesses) | (expected - actions)
         assert not missing, f"these accesses have no audit record: {sorted(missing)}"
         merged = [json.dumps(record | {"number": 0, "time": ""}) for record in records if "journaled_by" in record]

@@ -7,7 +7,7 @@ import sys
 
 from injector.faults import killed
 from injector.system import wait_until
-from isolated_site import STRICT, Gateway, assert_contains, image, patient_of
+from isolated_site import WORKSTATION, Gateway, assert_contains, image, patient_of
 from testbed import MANUAL_PACKING, SITE_CACHE, Testbed, UniformNetwork, metric, peer_config
 
 SITE = "a"
@@ -21,14 +21,14 @@ class Scenario:
     def __init__(self, testbed):
         self.testbed = testbed
         testbed.network.set_round_trip(10)
-        settings = MANUAL_PACKING + "[erasure]\ndelay = '1s'\n" + peer_config(STRICT)
+        settings = MANUAL_PACKING + "[erasure]\ndelay = '1s'\n" + peer_config(WORKSTATION)
         testbed.start(settings, lambda site: SITE_CACHE if site == SITE else "", recovery_window="2s")
         self.nodes = testbed.select("node", site=SITE)
         self.local = Gateway(testbed, SITE)
         self.remote = Gateway(testbed, "b")
         self.images = [image(VIEWED, number, side=512) for number in range(4)]
         for dataset in [*self.images, image(PRIOR, 0), image(ARRIVING, 0), image(UNUSED, 0)]:
-            self.remote.store(STRICT, dataset)
+            self.remote.store(WORKSTATION, dataset)
 
     def metric(self, name, label=""):
         return metric(self.nodes, f"pacsvault_site_cache_{name}", label)
@@ -75,7 +75,7 @@ class Scenario:
 
     def late_arrival_is_cached_until_deleted(self):
         late = image(VIEWED, 99)
-        self.remote.store(STRICT, late)
+        self.remote.store(WORKSTATION, late)
         self.testbed.wait_until_cached(VIEWED, SITE)
         assert self.files_containing(late.SOPInstanceUID)
         self.testbed.cli(f"object delete main/{VIEWED}/{late.SeriesInstanceUID}/{late.SOPInstanceUID} --yes")
@@ -98,7 +98,7 @@ class Scenario:
 
     def arrival_prefetches_prior_of_merged_patient(self):
         self.testbed.cli(f"patient merge {patient_of(PRIOR)} {patient_of(ARRIVING)} --yes")
-        self.local.store(STRICT, image(ARRIVING, 1))
+        self.local.store(WORKSTATION, image(ARRIVING, 1))
         for study in (ARRIVING, PRIOR):
             self.testbed.wait_until_cached(study, SITE)
         assert not self.files_containing(UNUSED)

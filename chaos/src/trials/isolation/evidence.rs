@@ -66,20 +66,17 @@ pub(super) fn check_redundancy(cluster: &Cluster, instances: &[Instance]) -> Res
     Ok(())
 }
 
-/// Returns a volume, cache or queue that has data of `study`, or could have after a power loss.
+/// Returns a volume or cache that has data of `study`, or could have after a power loss.
 /// Audit journals are exempt, because an erasure leaves the UID in the audit log.
 pub(super) fn find_remains(cluster: &Cluster, study: Study) -> Option<String> {
     let uid = study.uid();
     for machine in cluster.machines().iter() {
-        let site_disks = [
-            ("cache", &machine.site_disks[&SiteStore::Cache]),
-            ("queue", &machine.site_disks[&SiteStore::Queue]),
-        ];
+        let cache = ("cache", &machine.site_disks[&SiteStore::Cache]);
         let volumes = machine
             .volumes
             .iter()
             .map(|volume| ("volume", &volume.disk));
-        for (kind, disk) in volumes.chain(site_disks) {
+        for (kind, disk) in volumes.chain([cache]) {
             let crash_image = disk.crash_image(cluster.sim.random(SimRng::bits));
             if contains_text(&crash_image, &uid) {
                 return Some(format!("the {kind} of node {}", machine.name));

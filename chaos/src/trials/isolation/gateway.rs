@@ -1,27 +1,21 @@
 //! A simulated gateway with a modality and a viewer.
 //!
-//! The gateway runs the production coordinator, its detection of isolation, the queue client and the
-//! forwarder, with their default settings.
+//! The gateway runs the production coordinator and its detection of isolation, with their default
+//! settings.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
-use bytes::Bytes;
-use futures::TryStreamExt;
-use pacsvault_coordinator::{
-    Coordinator, GetQuery, Options, isolation,
-    queue::{self, QueueClient, Reach},
-};
-use pacsvault_model::wire::v1;
+use pacsvault_coordinator::{Coordinator, GetQuery, Options, isolation};
 use pacsvault_ports::{
     env::SharedEnv,
     peer::{Principal, RequestError},
     trace_context::{Actor, TraceContext},
 };
 
-use super::studies::{INITIAL_INSTANCES, Instance, Ledger, Study, tenant};
+use super::studies::{INITIAL_INSTANCES, Instance, Ledger, Study};
 use crate::{
     checks::workload::Workload,
     clients::StubSigner,
@@ -36,7 +30,7 @@ use crate::{
 /// The name of every viewer starts with this text.
 pub(super) const VIEWER_PREFIX: &str = "ae/VIEWER";
 const MODALITY: &str = "ae/CT";
-/// The longest pause of a client or of the forwarder.
+/// The longest pause of a client.
 const PAUSE_MICROS_MAX: u64 = 4_000_000;
 /// A quorum can still confirm a request that starts this soon after the link has failed, because
 /// messages are in flight.
@@ -57,7 +51,6 @@ pub(super) struct Gateway {
     pub(super) host: GatewayHost,
     pub(super) process: ProcessId,
     pub(super) coordinator: Coordinator,
-    pub(super) queue: QueueClient,
     env: SharedEnv,
 }
 
@@ -100,7 +93,6 @@ impl GatewayHost {
         Arc::new(Gateway {
             host: self.clone(),
             process,
-            queue: QueueClient::new(&coordinator),
             coordinator,
             env,
         })
@@ -108,11 +100,10 @@ impl GatewayHost {
 }
 
 impl Gateway {
-    /// Starts the modality, the viewers and the forwarder.
+    /// Starts the modality and the viewers.
     pub(super) fn start_traffic(self: &Arc<Self>) {
         self.env.spawn(Box::pin(Arc::clone(self).run_modality()));
         self.env.spawn(Box::pin(Arc::clone(self).run_viewers()));
-        self.env.spawn(Box::pin(Arc::clone(self).run_forwarder()));
     }
 
     pub(super) fn ledger(&self) -> MutexGuard<'_, Ledger> {
@@ -122,7 +113,7 @@ impl Gateway {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes an instance normally.
+    /// Writes an instance, and checks that a receipt had a quorum.
     pub(super) async fn store(&self, instance: Instance) -> Result<(), RequestError> {
         let workload = &self.host.workload;
         let started_at = workload.cluster.sim.now();
@@ -135,23 +126,6 @@ impl Gateway {
         }
         self.ledger().stored.insert(instance);
         workload.update_stats(|stats| stats.acked += 1);
-        Ok(())
-    }
-
-    pub(super) async fn enqueue(&self, instance: Instance) -> Result<(), RequestError> {
-        let write = async {
-            let sender = v1::QueueSender::default();
-            let mut upload = self.queue.begin(instance.header(), sender).await?;
-            upload.write(instance.content()).await?;
-            upload.finish().await
-        };
-        let id = on_behalf_of(MODALITY, false).attach(write).await?;
-        self.ledger().queued.insert(instance, id);
-        self.host
-            .workload
-            .cluster
-            .sim
-            .hit("isolation: instance queued");
         Ok(())
     }
 
@@ -183,22 +157,6 @@ impl Gateway {
         Ok(())
     }
 
-    /// Finds and reads a queued instance for a new viewer. Returns whether it was found.
-    pub(super) async fn read_queued(&self, instance: Instance) -> Result<bool, RequestError> {
-        let viewer = self.new_viewer();
-        let context = on_behalf_of(&viewer, true);
-        let key = instance.key();
-        let listing = self.queue.list(&key.tenant, key.study());
-        let listed = context.clone().attach(listing).await?;
-        let Some(queued) = listed.iter().find(|queued| queued.key == key) else {
-            return Ok(false);
-        };
-        let stream = context.enter(|| self.queue.read(queued, 0, None));
-        let chunks: Vec<Bytes> = stream.try_collect().await?;
-        self.record_read(viewer, instance, &chunks.concat());
-        Ok(true)
-    }
-
     fn had_no_quorum(&self, started_at: Duration) -> bool {
         self.ledger()
             .is_cut_since(started_at.saturating_sub(IN_FLIGHT_TIME))
@@ -221,10 +179,7 @@ impl Gateway {
     async fn run_modality(self: Arc<Self>) {
         while !self.ledger().are_clients_stopped {
             let instance = Study::Incoming.instance(self.ledger().next_number());
-            let result = match self.coordinator.isolation().check_connected() {
-                Ok(()) => self.store(instance).await,
-                Err(_) => self.enqueue(instance).await,
-            };
+            let result = self.store(instance).await;
             self.trace_and_pause("store", result).await;
         }
     }
@@ -234,18 +189,6 @@ impl Gateway {
             let number = self.env.random() % INITIAL_INSTANCES.end;
             let result = self.read(Study::Viewed.instance(number)).await;
             self.trace_and_pause("read", result).await;
-        }
-    }
-
-    async fn run_forwarder(self: Arc<Self>) {
-        loop {
-            let result = match self.coordinator.isolation().check_connected() {
-                Ok(()) => {
-                    queue::forward(&self.queue, &tenant(), Reach::Site, &self.coordinator).await
-                }
-                Err(error) => Err(error),
-            };
-            self.trace_and_pause("forward", result.map(drop)).await;
         }
     }
 

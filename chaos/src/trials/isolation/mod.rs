@@ -1,7 +1,7 @@
 //! Isolates a site while its clients store and read, and reconnects it.
 //!
 //! The site loses power while it is isolated, and again while it catches up. Meanwhile, an operator
-//! in another site erases two of its cached studies and merges one of its patients. The trial
+//! in another site erases one of its cached studies and merges one of its patients. The trial
 //! replaces all phases of a run. `docs/internals/simulation.md` lists its invariants.
 
 use std::{
@@ -10,10 +10,6 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
-use futures::TryStreamExt;
-use pacsvault_coordinator::queue::{Entry, Reach};
-use pacsvault_health::Check;
 use pacsvault_model::pack::is_member;
 use pacsvault_ports::peer::{Class, ErrorCode, Freshness};
 
@@ -22,7 +18,7 @@ use self::{
     gateway::{Gateway, GatewayHost},
     operator::RemoteOperator,
     site::Site,
-    studies::{INITIAL_INSTANCES, Instance, Ledger, Study, tenant},
+    studies::{Instance, Ledger, Study},
 };
 use crate::{
     checks::{health, replicas::wait_converged, workload::Workload},
@@ -171,30 +167,23 @@ impl Trial {
             self.site.lose_power().await;
         }
         self.check_reads_resume().await?;
-        self.queue_instances().await?;
-        self.check_queued_instances().await?;
-        for study in Study::ERASED {
-            self.eventually("the majority cannot erase", async || {
-                self.operator.erase(study).await
-            })
-            .await?;
-            let monitor = monitor_erasure(Arc::clone(workload), self.operator.clone(), study);
-            sim.spawn(ProcessId::HARNESS, Box::pin(monitor));
-        }
+        self.check_nothing_is_acknowledged().await?;
+        self.eventually("the majority cannot erase", async || {
+            self.operator.erase(Study::Erased).await
+        })
+        .await?;
+        let monitor = monitor_erasure(Arc::clone(workload), self.operator.clone(), Study::Erased);
+        sim.spawn(ProcessId::HARNESS, Box::pin(monitor));
         self.eventually("the majority cannot merge", async || {
             self.operator.merge_patients().await
         })
         .await?;
 
         sim.phase("power loss during the isolation");
-        let (store, tag) = if sim.random(|rng| rng.chance(500)) {
-            (SiteStore::Queue, "isolation: power lost while queueing")
-        } else {
-            (SiteStore::Journal, "isolation: power lost while journaling")
-        };
-        self.site.lose_power_in(store, 10, tag).await;
+        let tag = "isolation: power lost while journaling";
+        self.site.lose_power_in(SiteStore::Journal, 10, tag).await;
         self.check_reads_resume().await?;
-        self.check_queued_instances().await?;
+        self.check_nothing_is_acknowledged().await?;
 
         if self.variant.outlasts_period {
             sim.phase("end of stale reads");
@@ -241,36 +230,8 @@ impl Trial {
         Ok(())
     }
 
-    /// Queues the instances that the erasure, the merge and the replacement rules must affect.
-    async fn queue_instances(&self) -> Result<(), String> {
-        let instances = [
-            Study::Merged.instance(0),
-            Study::ErasedWhileQueued.instance(INITIAL_INSTANCES.end),
-            Instance {
-                is_altered: true,
-                ..Study::Uncached.instance(1)
-            },
-        ];
-        for instance in instances {
-            self.local()
-                .enqueue(instance)
-                .await
-                .map_err(violation("the isolated site cannot queue an instance"))?;
-        }
-        Ok(())
-    }
-
-    /// Checks that the site serves its queued instances, and that it confirms no instance.
-    async fn check_queued_instances(&self) -> Result<(), String> {
-        let queued = self.ledger().queued.clone();
-        for instance in queued.into_keys() {
-            let result = self.site.gateways[1].read_queued(instance).await;
-            if !matches!(result, Ok(true)) {
-                return Err(format!(
-                    "a queued instance is lost: {instance:?}: {result:?}"
-                ));
-            }
-        }
+    /// Checks that the site confirms no instance, and promptly rejects a write as temporary.
+    async fn check_nothing_is_acknowledged(&self) -> Result<(), String> {
         // Storage commitment depends on this kind of lookup.
         for study in [Study::Viewed, Study::Merged] {
             let key = study.instance(0).key();
@@ -284,20 +245,29 @@ impl Trial {
                 ));
             }
         }
-        // The gateway reports a violation if this write gets a receipt.
-        let _ = self.local().store(Study::Incoming.instance(0)).await;
+        let sim = &self.cluster.sim;
+        let started_at = sim.now();
+        let result = self.local().store(Study::Merged.instance(0)).await;
+        let elapsed = sim.now() - started_at;
+        let is_temporary = result.as_ref().is_err_and(|error| {
+            error.class == Class::Retry && error.code == ErrorCode::SiteIsolated
+        });
+        if !is_temporary || elapsed > RESPONSE_TIME {
+            return Err(format!(
+                "a write does not fail promptly with a temporary error: after {elapsed:?}: {result:?}"
+            ));
+        }
         Ok(())
     }
 
     async fn check_expired(&self) -> Result<(), String> {
         let cached = self.local().read(Study::Viewed.instance(0)).await;
-        let queued = self.local().read_queued(Study::Merged.instance(0)).await;
         let is_expired = cached
             .as_ref()
             .is_err_and(|error| error.code == ErrorCode::IsolationExpired);
-        if !is_expired || matches!(queued, Ok(true)) {
+        if !is_expired {
             return Err(format!(
-                "stale reads did not end with their period: {cached:?}, {queued:?}"
+                "stale reads did not end with their period: {cached:?}"
             ));
         }
         self.cluster.sim.hit("isolation: stale reads expired");
@@ -319,37 +289,26 @@ impl Trial {
             let tag = "isolation: power lost while updating the cache";
             self.site.lose_power_in(SiteStore::Cache, 3, tag).await;
         }
-        let tag = "isolation: power lost while forwarding";
-        self.site.lose_power_in(SiteStore::Queue, 20, tag).await;
     }
 
     async fn check_outcome(&self) -> Result<(), String> {
         let cluster = &self.cluster;
         cluster.sim.phase("catching up");
-        let quarantined = self
-            .eventually("the queue is not forwarded", async || {
-                self.drained_queue().await
-            })
-            .await?;
-        self.check_quarantine(&quarantined).await?;
+        self.eventually(
+            "a rejected write fails after the reconnection",
+            async || self.local().store(Study::Merged.instance(0)).await,
+        )
+        .await?;
         self.check_committed().await?;
-        self.eventually("the merge misses a forwarded instance", async || {
+        self.eventually("the merge misses a resent instance", async || {
             self.operator.verify_merge().await
         })
         .await?;
-        for entry in &quarantined {
-            self.eventually("an entry cannot be discarded", async || {
-                entry.discard(&self.local().queue).await
-            })
-            .await?;
-        }
-        for study in Study::ERASED {
-            self.eventually("an erasure does not complete", async || {
-                self.operator.verify_erasure(study).await
-            })
-            .await?;
-            check_erased(cluster, study)?;
-        }
+        self.eventually("an erasure does not complete", async || {
+            self.operator.verify_erasure(Study::Erased).await
+        })
+        .await?;
+        check_erased(cluster, Study::Erased)?;
         // Health is OK only after the journals have been merged.
         let recovery = health::check_recovery(cluster).await;
         self.eventually("the audit log differs from the accesses", async || {
@@ -359,69 +318,11 @@ impl Trial {
         recovery
     }
 
-    /// Returns the entries of the queue, or fails unless they are all quarantined.
-    async fn drained_queue(&self) -> Result<Vec<Entry>, String> {
-        let inventory = self.local().queue.entries(&tenant(), Reach::Site).await;
-        let inventory = inventory.map_err(|error| error.to_string())?;
-        if !inventory.failures.is_empty() {
-            return Err(format!("{:?}", inventory.failures));
-        }
-        if let Some(entry) = inventory
-            .entries
-            .iter()
-            .find(|entry| entry.quarantine_code().is_none())
-        {
-            return Err(format!("{:?} is still queued", entry.key));
-        }
-        Ok(inventory.entries)
-    }
-
-    /// Checks that exactly the instances that the cluster must reject are quarantined and intact.
-    async fn check_quarantine(&self, entries: &[Entry]) -> Result<(), String> {
-        let mut rejected = self.ledger().queued.clone();
-        rejected.retain(|instance, _| instance.must_be_quarantined());
-        for entry in entries {
-            if !rejected.values().any(|id| *id == entry.id) {
-                let code = entry.quarantine_code();
-                return Err(format!(
-                    "a valid instance is quarantined: {:?}: {code:?}",
-                    entry.key
-                ));
-            }
-        }
-        for (instance, id) in rejected {
-            let Some(entry) = entries.iter().find(|entry| entry.id == id) else {
-                return Err(format!("an instance was not quarantined: {instance:?}"));
-            };
-            // After a power loss, a node lists its queue before it can serve the content.
-            let chunks = self
-                .eventually("a quarantined instance is unreadable", async || {
-                    let content = entry.read(&self.local().queue);
-                    content.try_collect::<Vec<Bytes>>().await
-                })
-                .await?;
-            if instance.content() != chunks.concat() {
-                return Err(format!(
-                    "a quarantined instance has wrong content: {instance:?}"
-                ));
-            }
-        }
-        self.eventually("health does not report the quarantine", async || {
-            let report = health::report_of(&self.cluster, self.operator.machine).await;
-            if health::names(&report, Check::ForwardQueue, "quarantine") {
-                Ok(())
-            } else {
-                Err(health::describe(&report))
-            }
-        })
-        .await
-    }
-
-    /// Checks that another site reads all other acknowledged instances, and that they are durable.
+    /// Checks that another site reads the acknowledged instances that were not erased, and that
+    /// they are durable.
     async fn check_committed(&self) -> Result<(), String> {
         let mut instances: Vec<Instance> = self.ledger().stored.iter().copied().collect();
-        instances.extend(self.ledger().queued.keys());
-        instances.retain(|instance| !instance.must_be_quarantined());
+        instances.retain(|instance| instance.study != Study::Erased);
         for &instance in &instances {
             self.remote
                 .read(instance)
@@ -476,7 +377,7 @@ async fn monitor_erasure(workload: Arc<Workload>, operator: RemoteOperator, stud
 }
 
 fn check_erased(cluster: &Cluster, study: Study) -> Result<(), String> {
-    let mut instances = (0..=INITIAL_INSTANCES.end).map(|number| study.instance(number));
+    let mut instances = study.initial_instances();
     if let Some(instance) = instances.find(|instance| lookup(cluster, *instance).is_some()) {
         return Err(format!("an erased study has returned: {instance:?}"));
     }

@@ -15,8 +15,6 @@ use crate::{
 
 /// How long a power loss waits for the operation that it is meant to interrupt.
 const TRIGGER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Forwarding may have to wait until the leader accepts the return of the flapping nodes.
-const QUEUE_TRIGGER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The longest time by which the other machines outlast the first one that loses power.
 const TRIGGER_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -24,7 +22,6 @@ pub(super) struct Site {
     pub(super) cluster: Arc<Cluster>,
     pub(super) supervisor: Arc<Supervisor>,
     pub(super) index: usize,
-    /// Two gateways, which compete to forward the same entries.
     pub(super) gateways: [Arc<Gateway>; 2],
 }
 
@@ -73,11 +70,7 @@ impl Site {
             disk.crash_at(disk.op_count() + sim.random(|rng| rng.range(1, operations_max)));
             disks.push(disk);
         }
-        let timeout = match store {
-            SiteStore::Queue => QUEUE_TRIGGER_TIMEOUT,
-            SiteStore::Cache | SiteStore::Journal => TRIGGER_TIMEOUT,
-        };
-        let deadline = sim.now() + timeout;
+        let deadline = sim.now() + TRIGGER_TIMEOUT;
         while sim.now() < deadline {
             if disks.iter().any(|disk| disk.is_dead()) {
                 sim.hit(tag);

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use pacsvault_coordinator::PutHeader;
 use pacsvault_model::{
     catalog::command::Attribute,
-    ids::{ObjectKey, ObjectScope, Tenant, WriteId},
+    ids::{ObjectKey, ObjectScope, Tenant},
 };
 
 use crate::rng::{SimRng, splitmix};
@@ -28,19 +28,17 @@ pub(super) enum Study {
     Uncached,
     /// Is cached, and is erased elsewhere during the isolation.
     Erased,
-    /// Is like [`Study::Erased`], but also receives an instance in the isolated site.
-    ErasedWhileQueued,
     /// Receives instances in the site throughout the trial.
     Incoming,
-    /// Exists only in the queue while its patient is merged elsewhere.
+    /// Is rejected by the isolated site while its patient is merged elsewhere, and is stored after
+    /// the reconnection.
     Merged,
 }
 
 impl Study {
-    pub(super) const ERASED: [Self; 2] = [Self::Erased, Self::ErasedWhileQueued];
-    pub(super) const CACHED: [Self; 3] = [Self::Viewed, Self::Erased, Self::ErasedWhileQueued];
+    pub(super) const CACHED: [Self; 2] = [Self::Viewed, Self::Erased];
 
-    /// Returns the UID, which shard labels and queue entries contain in plaintext.
+    /// Returns the UID, which shard labels contain in plaintext.
     pub(super) fn uid(self) -> String {
         format!("1.987654321.{}", self as u8)
     }
@@ -57,7 +55,6 @@ impl Study {
         Instance {
             study: self,
             number,
-            is_altered: false,
         }
     }
 
@@ -71,8 +68,6 @@ impl Study {
 pub(super) struct Instance {
     pub(super) study: Study,
     pub(super) number: u64,
-    /// Whether the content differs from that which the cluster has under the same key.
-    pub(super) is_altered: bool,
 }
 
 impl Instance {
@@ -93,19 +88,10 @@ impl Instance {
 
     /// Returns content of up to three disk sectors, so that a power loss can tear it.
     pub(super) fn content(self) -> Bytes {
-        let seed = self.number << 8 | (self.study as u64) << 1 | u64::from(self.is_altered);
+        let seed = self.number << 8 | self.study as u64;
         let mut rng = SimRng::new(splitmix(seed));
         let size_bytes = 100 + rng.index(10_000);
         rng.bytes(size_bytes).into()
-    }
-
-    pub(super) fn is_erased(self) -> bool {
-        Study::ERASED.contains(&self.study)
-    }
-
-    /// Returns whether the cluster must reject this instance when it is forwarded.
-    pub(super) fn must_be_quarantined(self) -> bool {
-        self.is_erased() || self.is_altered
     }
 }
 
@@ -114,8 +100,6 @@ impl Instance {
 pub(super) struct Ledger {
     /// The instances that have a receipt.
     pub(super) stored: BTreeSet<Instance>,
-    /// The instances that the queue has acknowledged, with the IDs of their entries.
-    pub(super) queued: BTreeMap<Instance, WriteId>,
     /// The study that each viewer has read. A viewer makes only one request.
     pub(super) served: BTreeMap<String, Study>,
     /// The time since which the link of the site has been down.

@@ -210,7 +210,6 @@ fn kind_name(kind: ErasureLocationKind) -> &'static str {
         ErasureLocationKind::Search => "search",
         ErasureLocationKind::Cache => "cache",
         ErasureLocationKind::Volume => "volume",
-        ErasureLocationKind::Queue => "queue",
         ErasureLocationKind::Backup => "backup",
         ErasureLocationKind::Media => "media",
     }

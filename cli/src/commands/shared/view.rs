@@ -20,5 +20,5 @@ pub async fn outgoing_view(
     else {
         return Ok(None);
     };
-    Ok(Some(study_view(client, tenant, study, Vec::new()).await?))
+    Ok(Some(study_view(client, tenant, study).await?))
 }

@@ -18,5 +18,5 @@ pub(crate) mod state;
 mod survey;
 
 pub use availability::check_available;
-pub use state::{Isolation, IsolationState};
+pub use state::{Isolation, IsolationState, quorum_required};
 pub use survey::watch;

@@ -6,7 +6,6 @@ use std::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
-    time::Duration,
 };
 
 use pacsvault_model::ids::WallMillis;
@@ -16,9 +15,6 @@ use pacsvault_ports::{
     trace_context::{Actor, TraceContext, current_actor},
 };
 use tokio::sync::Notify;
-
-/// How long a sign of queued instances remains valid. This spans several gateway heartbeats.
-const QUEUE_HINT_LIFETIME: Duration = Duration::from_secs(10);
 
 /// The situation of a coordinator that reaches only nodes without a quorum.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,8 +40,6 @@ struct History {
     current: Option<Arc<Isolation>>,
     /// The previous isolation, and the time at which it ended.
     previous: Option<(Arc<Isolation>, MonoTime)>,
-    /// The last time at which a node of this site reported queued instances.
-    queue_reported_at: Option<MonoTime>,
 }
 
 impl IsolationState {
@@ -81,18 +75,6 @@ impl IsolationState {
             Some(_) => Err(quorum_required()),
             None => Ok(()),
         }
-    }
-
-    /// Records that a node of this site has instances in its store-and-forward queue.
-    pub fn record_queued_instances(&self, now: MonoTime) {
-        self.history().queue_reported_at = Some(now);
-    }
-
-    /// Returns whether this site was recently isolated or has recently reported queued instances.
-    pub fn may_have_queued_instances(&self, now: MonoTime) -> bool {
-        let oldest = MonoTime(now.0.saturating_sub(QUEUE_HINT_LIFETIME));
-        let is_reported = self.history().queue_reported_at >= Some(oldest);
-        is_reported || self.latest_after(oldest).is_some()
     }
 
     pub(crate) fn is_watched(&self) -> bool {
@@ -169,8 +151,9 @@ pub(crate) fn needs_quorum(request: &Request) -> bool {
     }
 }
 
-/// The code and the first clause of the message fit in a DIMSE Error Comment.
-pub(crate) fn quorum_required() -> RequestError {
+/// Returns the temporary error of an operation that an isolated site cannot perform. The code and the
+/// first clause of the message fit in a DIMSE Error Comment.
+pub fn quorum_required() -> RequestError {
     RequestError::new(
         Class::Retry,
         ErrorCode::SiteIsolated,

@@ -13,7 +13,6 @@ use pacsvault_model::{
     },
     wire::v1::HealthStatus,
 };
-use pacsvault_ports::peer::ErrorCode;
 
 use super::data::describe_amount;
 use crate::{ClusterEvidence, NodeEvidence, findings::Findings};
@@ -29,12 +28,6 @@ pub(crate) fn site_redundancy(evidence: &ClusterEvidence, findings: &mut Finding
     let mut survives = new_writes_survive(layout, profile);
     if !survives {
         report_new_writes(layout, profile, is_required, findings);
-    }
-    if has_queue_entries(evidence) {
-        survives = false;
-        // The check `forward-queue` already fails for these instances.
-        let text = "queued or quarantined instances would not survive the loss of their site";
-        findings.add(HealthStatus::Ok, text);
     }
     let Some(data) = findings.require_data(evidence) else {
         return (!survives).then_some(false);
@@ -62,14 +55,6 @@ pub(crate) fn site_redundancy(evidence: &ClusterEvidence, findings: &mut Finding
         return None;
     }
     Some(survives)
-}
-
-fn has_queue_entries(evidence: &ClusterEvidence) -> bool {
-    let codes = [ErrorCode::QueuePending, ErrorCode::QueueQuarantined];
-    evidence.processes().any(|process| {
-        let mut warnings = process.evidence.warnings.iter();
-        warnings.any(|warning| codes.iter().any(|code| code.as_str() == warning.code))
-    })
 }
 
 fn includes_site(failures: &[Failures]) -> bool {

@@ -56,9 +56,6 @@ const ASSIGNMENTS: &[(ErrorCode, Check, HealthStatus)] = &[
     (ErrorCode::CatalogCorrupt, Check::CatalogReplicas, Warning),
     (ErrorCode::DiskStalled, Check::DiskStalls, Warning),
     (ErrorCode::VolumeStalled, Check::DiskStalls, Warning),
-    (ErrorCode::QueuePending, Check::ForwardQueue, Warning),
-    (ErrorCode::QueueQuarantined, Check::ForwardQueue, Warning),
-    (ErrorCode::QueueUnavailable, Check::ForwardQueue, Warning),
     (
         ErrorCode::RecoveryIncomplete,
         Check::UnfinishedOperations,

@@ -7,7 +7,6 @@
 //! - No registration is sent after the deregistration.
 
 use std::{
-    collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -16,8 +15,8 @@ use futures::future::join_all;
 use pacsvault_coordinator::{Coordinator, Operation};
 use pacsvault_model::{
     config::ClusterConfig,
-    ids::{NodeName, SiteName, WallMillis},
-    layout::{Layout, Node, NodeState},
+    ids::{SiteName, WallMillis},
+    layout::{Layout, NodeState},
     wire::v1::{self, RegistrationChange},
 };
 use pacsvault_ports::{
@@ -40,9 +39,6 @@ const PAUSE_MIN: Duration = Duration::from_millis(250);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long an isolation that has ended keeps the gateway ready, until heartbeats report the leader.
 const RECONNECTION_GRACE: Duration = Duration::from_secs(6);
-
-/// How often the removed nodes of this site are asked for their queued instances.
-const REMOVED_NODE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The identity and the dependencies of a [`GatewayMonitor`].
 pub struct GatewayOptions {
@@ -92,8 +88,6 @@ struct State {
     transfers: Option<Readiness>,
     /// The reason why the catalog rejected the last registration.
     registration_error: Option<RequestError>,
-    /// The number of queued instances that each removed node has last reported.
-    stranded: BTreeMap<NodeName, u64>,
     is_stopping: bool,
     /// Identifies the configuration in use, once there is one.
     config_changed_millis: Option<u64>,
@@ -197,7 +191,6 @@ impl GatewayMonitor {
     pub async fn run(self: Arc<Self>) {
         let env = self.options.env.clone();
         let mut next_round = Duration::ZERO;
-        let mut next_removed_round = Duration::ZERO;
         loop {
             // This waits only until the first layout has been fetched.
             let layout = timeout(
@@ -228,12 +221,6 @@ impl GatewayMonitor {
             let heartbeat = self.heartbeat();
             for target in self.targets() {
                 env.spawn(Box::pin(self.clone().report_to(target, heartbeat.clone())));
-            }
-            if env.now().0 >= next_removed_round {
-                next_removed_round = env.now().0 + REMOVED_NODE_INTERVAL;
-                for node in self.removed_nodes() {
-                    env.spawn(Box::pin(self.clone().check_removed_node(node)));
-                }
             }
             env.sleep(PAUSE_MIN).await;
             let remaining = next_round.saturating_sub(env.now().0);
@@ -284,36 +271,6 @@ impl GatewayMonitor {
             .collect()
     }
 
-    /// Returns the removed nodes of this site whose addresses no member has taken over.
-    fn removed_nodes(&self) -> Vec<Node> {
-        let members = self.targets();
-        let layout = self.state().layout.clone();
-        layout
-            .iter()
-            .flat_map(|layout| layout.nodes.values())
-            .filter(|node| Some(&node.site) == self.options.site.as_ref())
-            .filter(|node| members.iter().all(|member| member.address != node.address))
-            .cloned()
-            .collect()
-    }
-
-    /// A site that is cut off cannot know that it was removed, and continues to queue instances. The
-    /// cluster no longer trusts its nodes, so only an operator can recover those instances.
-    async fn check_removed_node(self: Arc<Self>, node: Node) {
-        let target = Target {
-            address: node.address,
-            name: Some(node.name.clone()),
-        };
-        if let Ok(response) = self
-            .send(&target, &self.heartbeat(), RegistrationChange::Unspecified)
-            .await
-        {
-            self.state()
-                .stranded
-                .insert(node.name, response.queued_instances);
-        }
-    }
-
     fn evidence(&self) -> v1::ProcessEvidence {
         let options = &self.options;
         let site = options.site.as_ref().map_or("", SiteName::as_str);
@@ -329,13 +286,6 @@ impl GatewayMonitor {
         let state = self.state();
         let mut warnings = state.local.warnings.clone();
         warnings.extend(state.config_warning.clone());
-        for (node, count) in state.stranded.iter().filter(|(_, count)| **count > 0) {
-            warnings.push(Warning::new(
-                ErrorCode::QueuePending,
-                format!("queued instances that cannot be forwarded from the removed node {node}: {count}"),
-                "do not erase the node; see docs/runbooks/queued-instances.md",
-            ));
-        }
         // The nodes report missing recovery shares, and a gateway's keyring is not affected by them.
         let key_warnings = options.coordinator.keys().warnings().into_iter();
         warnings.extend(key_warnings.filter(|warning| warning.code != ErrorCode::KeysNotExported));
@@ -416,14 +366,6 @@ impl GatewayMonitor {
         let must_register = result
             .as_ref()
             .is_ok_and(|response| response.has_leader && !response.is_registered);
-        if result
-            .as_ref()
-            .is_ok_and(|response| response.queued_instances > 0)
-            && self.can_read_queue_of(&target)
-        {
-            let isolation = self.options.coordinator.isolation();
-            isolation.record_queued_instances(self.options.env.now());
-        }
         self.state().responses.record(&target.address, result);
         self.publish_readiness();
         if !must_register {
@@ -469,14 +411,6 @@ impl GatewayMonitor {
                 ));
             }
         }
-    }
-
-    /// A gateway reads the queues of its own site.
-    fn can_read_queue_of(&self, target: &Target) -> bool {
-        let state = self.state();
-        let site = self.options.site.as_ref();
-        let mut nodes = state.layout.iter().flat_map(|layout| layout.nodes.values());
-        nodes.any(|node| node.address == target.address && Some(&node.site) == site)
     }
 
     fn publish_readiness(&self) {

@@ -213,7 +213,7 @@ impl Responses {
     }
 }
 
-/// Returns the capabilities in an isolated site. Store-and-forward does not count as storing.
+/// Returns the capabilities in an isolated site.
 pub(super) fn check_isolation(serves_stale_reads: bool) -> Readiness {
     if !serves_stale_reads {
         let text = "this site is isolated, and its nodes no longer serve reads; their warnings \

@@ -90,7 +90,6 @@ impl Fixture {
             Check::Keyrings => self.warn(ErrorCode::KeysUnavailable),
             Check::Clocks => self.warn(ErrorCode::ClockSkew),
             Check::Capacity => self.warn(ErrorCode::DataDirFull),
-            Check::ForwardQueue => self.warn(ErrorCode::QueuePending),
             Check::Backups => self.warn(ErrorCode::BackupJobOverdue),
             Check::NodeWarnings => self.warn(ErrorCode::Unrecognized),
             Check::Nodes => self.member(FOLLOWER).state = NodeState::Suspect,
@@ -383,13 +382,6 @@ fn lasting_loss_of_site_redundancy_is_critical() {
         );
         assert_eq!(fixture.report().survives_site_loss, Some(false));
     }
-}
-
-#[test]
-fn quarantined_instances_do_not_survive_site_loss() {
-    let mut fixture = Fixture::healthy();
-    fixture.warn(ErrorCode::QueueQuarantined);
-    assert_eq!(fixture.report().survives_site_loss, Some(false));
 }
 
 #[test]

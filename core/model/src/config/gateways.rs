@@ -119,8 +119,6 @@ section! {
         profile: Option<ProfileName> = None;
         /// Accepts private SOP classes and transfer syntaxes from the peer.
         accept_private: bool = false;
-        /// While a site is isolated, acknowledges an instance once it is synced in that site alone.
-        store_and_forward: bool = false;
         /// `fully-redundant` commits an instance only while it meets its durability target.
         /// `allow-degraded` commits every readable instance, also during a site outage.
         storage_commitment: CommitmentPolicy = CommitmentPolicy::FullyRedundant;

@@ -601,55 +601,6 @@ declare_rpcs! {
             roles: RoleRule::READ_CATALOG, permission: Permission::ENCRYPT_SECRET, check: Cluster,
             effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Control,
         }
-        /// Syncs one chunk of an entry in the store-and-forward queue.
-        WriteQueueEntry = "/pacsvault.internal.v1.Queue/WriteQueueEntry" {
-            request: Box<v1::WriteQueueEntryRequest> as Generated,
-            reply: Box<v1::WriteQueueEntryResponse> as Generated,
-            roles: RoleRule::QUEUE, permission: Permission::STORE, check: Handler,
-            effect: Mutating, policy: RecentOrIsolated, actor: Always, lane: Bulk,
-        }
-        /// Lists the queued instances with their encrypted attributes.
-        ListQueue = "/pacsvault.internal.v1.Queue/ListQueue" {
-            request: Box<v1::ListQueueRequest> as Generated,
-            reply: Box<v1::QueuePage> as Generated,
-            roles: RoleRule::QUEUE, permission: Permission::LIST, check: Handler,
-            effect: ReadOnly, policy: RecentOrIsolated, actor: Always, lane: Control,
-        }
-        /// Lists the queued and quarantined instances without their attributes.
-        InspectQueue = "/pacsvault.internal.v1.Queue/InspectQueue" {
-            request: Box<v1::InspectQueueRequest> as Generated,
-            reply: Box<v1::QueuePage> as Generated,
-            roles: RoleRule::REVIEW_QUEUE, permission: Permission::INSPECT_QUEUE, check: Handler,
-            effect: ReadOnly, policy: Local, actor: Always, lane: Control,
-        }
-        /// Reads one chunk of a queue entry.
-        ReadQueueEntry = "/pacsvault.internal.v1.Queue/ReadQueueEntry" {
-            request: Box<v1::ReadQueueEntryRequest> as Generated,
-            reply: Box<v1::ReadQueueEntryResponse> as Generated,
-            roles: RoleRule::REVIEW_QUEUE, permission: Permission::READ, check: Handler,
-            effect: ReadOnly, policy: RecentOrIsolated, actor: Always, lane: Bulk,
-        }
-        /// Starts or ends an attempt to forward a queue entry.
-        ForwardQueueEntry = "/pacsvault.internal.v1.Queue/ForwardQueueEntry" {
-            request: Box<v1::ForwardQueueEntryRequest> as Generated,
-            reply: Box<v1::ForwardQueueEntryResponse> as Generated,
-            roles: RoleRule::QUEUE, permission: Permission::STORE, check: Handler,
-            effect: Mutating, policy: Recent, actor: Always, lane: Control,
-        }
-        /// Releases a queue entry from quarantine.
-        RetryQueueEntry = "/pacsvault.internal.v1.Queue/RetryQueueEntry" {
-            request: Box<v1::RetryQueueEntryRequest> as Generated,
-            reply: Box<v1::RetryQueueEntryResponse> as Generated,
-            roles: RoleRule::REVIEW_QUEUE, permission: Permission::CURATE.for_action("queue-retry"), check: Handler,
-            effect: Mutating, policy: Latest, actor: Always, lane: Control,
-        }
-        /// Permanently deletes a quarantined queue entry.
-        DiscardQueueEntry = "/pacsvault.internal.v1.Queue/DiscardQueueEntry" {
-            request: Box<v1::DiscardQueueEntryRequest> as Generated,
-            reply: Box<v1::DiscardQueueEntryResponse> as Generated,
-            roles: RoleRule::REVIEW_QUEUE, permission: Permission::DELETE.for_action("queue-discard"), check: Handler,
-            effect: Mutating, policy: Latest, actor: Always, lane: Control,
-        }
     }
 }
 

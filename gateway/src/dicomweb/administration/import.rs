@@ -154,14 +154,11 @@ pub async fn store(
         command: None,
         default_issuer: &issuer,
         may_reject: false,
-        started_at: None,
     };
     let file = body.into_data_stream().map_err(io::Error::other);
     let accepted = ingest(gateway, file, options)
         .await
         .map_err(RequestError::from)?;
-    let is_pending = accepted
-        .output
-        .is_some_and(|output| !output.receipt.key.is_instance());
+    let is_pending = !accepted.output.receipt.key.is_instance();
     Ok(Json(json!({"pending": is_pending})))
 }

@@ -242,11 +242,8 @@ pub async fn series_of(gateway: &Gateway, studies: &[Row]) -> Result<Vec<Vec<Row
         return Ok(grouped);
     }
     for series in search(gateway, FindLevel::Series, uid_filters(studies), SERIES_MAX).await? {
-        // The row of a queued series has its own spelling of the demographics.
         let is_parent = |study: &Row| {
-            study_uid(study) == study_uid(&series)
-                && (has_same_patient(study, &series)
-                    || is_one_person(&[study.clone(), series.clone()]))
+            study_uid(study) == study_uid(&series) && has_same_patient(study, &series)
         };
         let Some(index) = studies.iter().position(is_parent) else {
             return Err(conflict(
@@ -310,7 +307,7 @@ async fn search(
     rows_max: usize,
 ) -> Result<Vec<Row>, HttpError> {
     let request = search_request(gateway.tenant(), level, filters, rows_max);
-    let mut search = Search::start(&gateway.client, request).await?;
+    let mut search = Search::new(&gateway.client, request);
     // An outdated index could list a corrected study under its former patient.
     search.disable_fallback();
     let mut rows = Vec::new();

@@ -17,9 +17,7 @@
 //!   failed.
 //! - An instance is reported as committed only if, when the report is built, the catalog shows that
 //!   it meets the peer's [`CommitmentPolicy`](pacsvault_model::config::CommitmentPolicy).
-//! - An instance in a store-and-forward queue is never reported as committed.
 
-mod backlog;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;

@@ -16,17 +16,14 @@ use pacsvault_dimse::{
     command::{Command, field, status},
     connect::{self, Destination},
 };
-use pacsvault_imaging::commitment::{self, reason, trusts_sender};
+use pacsvault_imaging::commitment;
 use pacsvault_model::config::Peer;
 use pacsvault_ports::{
     peer::RequestError,
     trace_context::{Actor, TraceContext},
 };
 
-use super::{
-    backlog::Backlog,
-    request::{CommitmentRequest, Reference, STORAGE_COMMITMENT_CLASS},
-};
+use super::request::{CommitmentRequest, Reference, STORAGE_COMMITMENT_CLASS};
 use crate::gateway::Gateway;
 
 /// The well-known SOP Instance UID of the Storage Commitment Push Model.
@@ -35,9 +32,6 @@ const STORAGE_COMMITMENT_INSTANCE: &str = "1.2.840.10008.1.20.1.1";
 pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of instances whose catalog records are in memory at a time.
 const LOCATE_BATCH_MAX: usize = 500;
-/// How often one attempt checks again whether queued instances have been forwarded.
-const BACKLOG_CHECKS_MAX: usize = 5;
-const BACKLOG_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The way in which a report reaches its peer.
 pub(super) enum Route<'a> {
@@ -60,22 +54,8 @@ pub(super) async fn send(
         ..Actor::default()
     };
     let context = TraceContext::current().with_actor(Some(actor));
-    let backlog = context
-        .clone()
-        .attach(wait_for_forwarding(gateway, peer, request))
-        .await
-        .map_err(|error| error.to_string())?;
-    // A report on the association of its request cannot be deferred, so it lists failures instead.
-    if matches!(route, Route::Address(_)) {
-        if !backlog.queued.is_empty() {
-            return Err("some instances are still in the store-and-forward queue".to_owned());
-        }
-        if backlog.is_incomplete {
-            return Err("a store-and-forward queue is unreachable or corrupt".to_owned());
-        }
-    }
     let (event_type, report) = context
-        .attach(build(&gateway.client, peer, request, &backlog))
+        .attach(build(&gateway.client, peer, request))
         .await
         .map_err(|error| error.to_string())?;
     let mut outgoing = None;
@@ -128,44 +108,12 @@ pub(super) async fn send(
     }
 }
 
-/// Waits briefly while instances of `request` are queued, and returns those that remain.
-async fn wait_for_forwarding(
-    gateway: &Gateway,
-    peer: &Peer,
-    request: &CommitmentRequest,
-) -> Result<Backlog, RequestError> {
-    let fetch = || Backlog::fetch(&gateway.client, &peer.tenant, &request.references);
-    let mut backlog = fetch().await?;
-    for _ in 0..BACKLOG_CHECKS_MAX {
-        if backlog.queued.is_empty() {
-            break;
-        }
-        tokio::time::sleep(BACKLOG_CHECK_INTERVAL).await;
-        backlog = fetch().await?;
-    }
-    // An unreachable site must not affect the reports of peers whose instances are never queued.
-    backlog.is_incomplete &= gateway.config().peers.values().any(|sender| {
-        sender.store_and_forward && trusts_sender(peer, &format!("ae/{}", sender.ae_title))
-    });
-    Ok(backlog)
-}
-
-/// Returns the Failure Reason that applies to `instance` regardless of what the catalog contains.
-fn backlog_reason(backlog: &Backlog, instance: &str) -> Option<u16> {
-    if backlog.quarantined.contains(instance) {
-        return Some(reason::PROCESSING_FAILURE);
-    }
-    let may_be_queued = backlog.is_incomplete || backlog.queued.contains(instance);
-    may_be_queued.then_some(reason::RESOURCE_LIMITATION)
-}
-
 /// Returns the Event Type ID and the data set of the report. The type is 1 if all instances are
 /// committed, and 2 otherwise.
 async fn build(
     client: &Client,
     peer: &Peer,
     request: &CommitmentRequest,
-    backlog: &Backlog,
 ) -> Result<(u16, DataSet), RequestError> {
     let mut committed = Vec::new();
     let mut failed = Vec::new();
@@ -175,7 +123,7 @@ async fn build(
             let mut item = DataSet::default();
             item.push_text(tags::REFERENCED_SOP_CLASS_UID, class, "");
             item.push_text(tags::REFERENCED_SOP_INSTANCE_UID, instance, "");
-            match backlog_reason(backlog, instance).or(reason) {
+            match reason {
                 None => committed.push(item),
                 Some(reason) => {
                     item.push_u16(tags::FAILURE_REASON, reason);
@@ -196,30 +144,4 @@ async fn build(
         }
     }
     Ok((event_type, report))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn instance_that_may_be_in_a_queue_is_not_committed() {
-        let mut backlog = Backlog::default();
-        backlog.queued.insert("1.1".to_owned());
-        backlog.quarantined.insert("1.2".to_owned());
-        assert_eq!(
-            backlog_reason(&backlog, "1.1"),
-            Some(reason::RESOURCE_LIMITATION)
-        );
-        assert_eq!(
-            backlog_reason(&backlog, "1.2"),
-            Some(reason::PROCESSING_FAILURE)
-        );
-        assert_eq!(backlog_reason(&backlog, "1.3"), None);
-        backlog.is_incomplete = true;
-        assert_eq!(
-            backlog_reason(&backlog, "1.3"),
-            Some(reason::RESOURCE_LIMITATION)
-        );
-    }
 }

@@ -81,16 +81,6 @@ pub fn lookup(
     }
 }
 
-/// Returns whether `key` has had versions, all of which have been deleted.
-///
-/// # Errors
-///
-/// Fails if the stored state is unreadable.
-pub fn is_deleted(view: &dyn View, key: &ObjectKey) -> Result<bool, Error> {
-    let object = read_object(view, &keys::object_name(key))?;
-    Ok(object.is_some_and(|object| object.current.is_none()))
-}
-
 /// Returns the version that a write committed, even if it was deleted. `None` means that no entry
 /// in the view has committed the write.
 ///
