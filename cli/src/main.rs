@@ -21,7 +21,7 @@ use std::{ffi::OsString, process::ExitCode};
 
 use clap::error::ContextKind;
 use pacsvault_cli_args::{
-    Cli, ClusterGroup, Command, ExchangeGroup, ToolsGroup, backup::Backup, forward::Forward, help,
+    Cli, ClusterGroup, Command, ExchangeGroup, ToolsGroup, backup::Backup, help,
     kubernetes::Kubernetes, media::Media,
 };
 use pacsvault_ports::peer::ErrorCode;
@@ -42,10 +42,8 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return report_usage_error(&error, &arguments),
     };
-    if let Command::Cluster(ClusterGroup::Kubernetes(Kubernetes::Controller { .. }))
-    | Command::Exchange(ExchangeGroup::Forward(Forward::Run(_))) = &command
-    {
-        // The log is the only output of these services.
+    if let Command::Cluster(ClusterGroup::Kubernetes(Kubernetes::Controller { .. })) = &command {
+        // The log is the only output of the controller.
         global.verbose = global.verbose.saturating_add(1);
     }
     // Backup jobs have many threads and a tight memory limit.

@@ -10,7 +10,7 @@ use pacsvault_model::{
     wire::v1::{self, FeedEventType},
 };
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use crate::Client;
 
@@ -37,7 +37,7 @@ impl From<&str> for Position {
 }
 
 /// The type of a change. [`FeedEventType`] describes the values.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum EventKind {
     Stored,
@@ -67,7 +67,7 @@ impl EventKind {
 }
 
 /// One change to a study. [`v1::FeedEvent`] describes the fields.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Event {
     pub sequence: u64,
     /// The cursor that continues after this event. Unlike `sequence`, it is unique across tenants
@@ -86,7 +86,7 @@ pub struct Event {
 }
 
 /// Consecutive events, and the position that follows them.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Page {
     pub events: Vec<Event>,
     /// The cursor for the next read. It is set even if there are no events.

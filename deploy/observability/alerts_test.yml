@@ -420,17 +420,3 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="PacsvaultSoftQuotaExceeded",alertstate="firing",severity="warning",job="v",tenant="growing"}', value: 1}
           - {labels: 'ALERTS{alertname="PacsvaultHardQuotaNearlyReached",alertstate="firing",severity="critical",job="v",tenant="full"}', value: 1}
-
-  - name: a route that is behind or absent raises an alert
-    interval: 1m
-    input_series:
-      - {series: 'pacsvault_forwarder_lag_seconds{job="v",route="healthy"}', values: 1x30}
-      - {series: 'pacsvault_forwarder_lag_seconds{job="v",route="failing"}', values: 0+60x30}
-      - {series: 'pacsvault_forwarder_lag_seconds{job="v",route="stopped"}', values: 1x9 stale}
-    promql_expr_test:
-      - {expr: 'ALERTS{alertname=~"PacsvaultForwarder.+",alertstate="firing"}', eval_time: 19m, exp_samples: []}
-      - expr: ALERTS{alertname=~"PacsvaultForwarder.+",alertstate="firing"}
-        eval_time: 22m
-        exp_samples:
-          - {labels: 'ALERTS{alertname="PacsvaultForwarderLagging",alertstate="firing",severity="warning",job="v",route="failing"}', value: 1}
-          - {labels: 'ALERTS{alertname="PacsvaultForwarderDown",alertstate="firing",severity="warning",job="v",route="stopped"}', value: 1}

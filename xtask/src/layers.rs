@@ -28,7 +28,7 @@ const LAYERS: &[&[&str]] = &[
 /// Libraries that only the named crates may depend on.
 const RESTRICTED_LIBRARIES: &[(&str, &[&str])] = &[
     ("rocksdb", &["kv"]),
-    ("rusqlite", &["search", "migrate", "forwarder"]),
+    ("rusqlite", &["search", "migrate"]),
     ("openraft", &["consensus", "chaos"]),
     ("tonic", &["transport", "proto", "api", "node-api", "sdk"]),
     ("rustic_core", &["backup"]),
@@ -36,7 +36,6 @@ const RESTRICTED_LIBRARIES: &[(&str, &[&str])] = &[
         "reqwest",
         &[
             "runtime",
-            "forwarder",
             "remote",
             "backup",
             "kubernetes",

@@ -20,8 +20,6 @@ use serde_json::Value;
 
 use crate::{health_reference, prerequisites, tools};
 
-#[path = "../../services/forwarder/src/metrics/table.rs"]
-mod forwarder;
 #[path = "../../gateway/src/monitoring/table.rs"]
 mod gateway;
 #[path = "../../node/src/telemetry/table.rs"]
@@ -36,8 +34,6 @@ const CHECK_RUNBOOK: &str = "docs/runbooks/{{ $labels.runbook }}.md";
 const GATEWAY_SECTION_NOTE: &str = "`pacsvault-gateway` exports these metrics on its `ops_listen` address, without the `site` \
      and `node` labels. `peer` is the AE title of a configured peer, or `other` for all other \
      callers. Labels never contain bucket names, object keys or access keys.";
-const FORWARDER_SECTION_NOTE: &str = "The [forwarder](../pacs/forwarding.md) exports these metrics on its `ops_listen` address, \
-     without the `site` and `node` labels. Its counters do not reset when it restarts.";
 const CONTROLLER_SECTION: table::Section = table::Section {
     title: "Kubernetes controller",
     note: "The controller exports these metrics on port 9400, without the `site` and `node` labels.",
@@ -135,15 +131,13 @@ pub fn write() -> anyhow::Result<()> {
 fn metrics_page() -> anyhow::Result<String> {
     let mut page = METRICS_INTRODUCTION.to_owned();
     let gateway_rows = Vec::from_iter(gateway_metrics());
-    let forwarder_rows = forwarder_metrics();
     let sections = table::SECTIONS
         .iter()
         .chain([&CONTROLLER_SECTION])
         .map(|section| (section.title, section.note, section.metrics));
-    for (title, note, metrics) in sections.chain([
-        ("Gateways", GATEWAY_SECTION_NOTE, &gateway_rows[..]),
-        ("Forwarder", FORWARDER_SECTION_NOTE, &forwarder_rows[..]),
-    ]) {
+    for (title, note, metrics) in
+        sections.chain([("Gateways", GATEWAY_SECTION_NOTE, &gateway_rows[..])])
+    {
         let note = if note.is_empty() {
             String::new()
         } else {
@@ -307,19 +301,6 @@ fn gateway_metrics() -> impl Iterator<Item = table::Metric> {
     })
 }
 
-fn forwarder_metrics() -> [table::Metric; forwarder::METRICS.len()] {
-    forwarder::METRICS.map(|(name, help)| table::Metric {
-        name,
-        kind: if name.ends_with("_total") {
-            table::Kind::Counter
-        } else {
-            table::Kind::Gauge
-        },
-        labels: &["route"],
-        help,
-    })
-}
-
 /// Checks the generated pages, the alerts and the dashboards. Modifies no files.
 pub fn check() -> anyhow::Result<()> {
     tools::check_generated(&generated_files()?)?;
@@ -408,14 +389,13 @@ fn referenced_metrics(text: &str) -> BTreeSet<&str> {
         .collect()
 }
 
-/// Returns whether a node, a gateway, the forwarder or the controller exports this series.
+/// Returns whether a node, a gateway or the controller exports this series.
 fn is_defined_metric(name: &str) -> bool {
     let gateway_rows = Vec::from_iter(gateway_metrics());
     table::SECTIONS
         .iter()
         .flat_map(|section| section.metrics)
         .chain(&gateway_rows)
-        .chain(&forwarder_metrics())
         .chain(CONTROLLER_SECTION.metrics)
         .any(|metric| match metric.kind {
             table::Kind::Histogram => name

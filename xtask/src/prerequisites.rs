@@ -194,7 +194,7 @@ pub const PYTHON: Prerequisite = Prerequisite {
     probe: r#""$PACSVAULT_TEST_PYTHON" -c 'import pydicom'"#,
     source: Source::Python,
     tests: "package(pacsvault-tests) & \
-            test(/^(dicom[a-z0-9_]*|forwarder|gateway_health|golden_cluster|governance|life_cycle|media|object_storage|packing|s3|share)::|\
+            test(/^(dicom[a-z0-9_]*|gateway_health|golden_cluster|governance|life_cycle|media|object_storage|packing|s3|share)::|\
             ^security_(audit|dimse|http|limits|sandbox)::|^backup::.*\
             _on_s3_|^interoperability::python_client_/) | \
             package(pacsvault-tests) & test(/^(chaos|isolated_site)::/)",

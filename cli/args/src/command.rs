@@ -153,7 +153,7 @@ pub enum Command {
     /// tenant.
     #[command(subcommand)]
     Object(ObjectGroup),
-    /// Migrate, export, share and forward studies
+    /// Migrate, export and share studies
     #[command(subcommand)]
     Exchange(ExchangeGroup),
     /// Manage retention rules, legal holds and the trash

@@ -16,7 +16,6 @@ use crate::{
     examples::examples,
     feed::Feed,
     format::Format,
-    forward::Forward,
     gateway::Gateway,
     host::Host,
     job::Job,
@@ -45,7 +44,7 @@ use crate::{
 pub enum StudyGroup {
     #[command(flatten)]
     Study(Study),
-    /// Group studies for searches, exports and forwarding
+    /// Group studies for searches and exports
     #[command(subcommand)]
     Label(Label),
 }
@@ -92,12 +91,6 @@ pub enum ExchangeGroup {
     /// Export de-identified studies for research
     #[command(subcommand)]
     Research(Research),
-    /// Call webhooks and send new studies to DICOM peers
-    ///
-    /// The forwarder follows the change feed of one tenant. Each route in its configuration file
-    /// has filters and one destination.
-    #[command(subcommand)]
-    Forward(Forward),
     /// Read the change feed, which reports new, changed and deleted studies
     #[command(subcommand)]
     Feed(Feed),

@@ -10,8 +10,7 @@ pub enum Label {
     /// Add a label to studies
     ///
     /// Labels are not encrypted and remain in the audit log, so they must not identify a patient or
-    /// name a diagnosis. If a forwarding route selects the label, adding it discloses the study.
-    /// This command requires the curator role.
+    /// name a diagnosis. This command requires the curator role.
     #[command(after_help = examples(&[
         ("Label two studies", "pacsvault study label add teaching 1.2.840.1 1.2.840.2"),
         ("Find the labeled studies", "pacsvault find Label=teaching"),

@@ -26,7 +26,6 @@ mod estimate;
 mod examples;
 pub mod feed;
 mod format;
-pub mod forward;
 mod gateway;
 mod groups;
 pub mod help;

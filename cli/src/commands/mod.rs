@@ -24,7 +24,6 @@ mod expunge;
 mod feed;
 mod find;
 mod format;
-mod forward;
 mod gateway;
 mod health;
 mod hold;
@@ -94,7 +93,6 @@ pub async fn run(context: &Context, command: Command) -> Result<(), Failure> {
             ExchangeGroup::Media(command) => media::run(context, command).await,
             ExchangeGroup::Share(command) => share::run(context, command).await,
             ExchangeGroup::Research(command) => research::run(context, command).await,
-            ExchangeGroup::Forward(command) => forward::run(context, command).await,
             ExchangeGroup::Feed(command) => feed::run(context, command).await,
         },
         Command::Retention(group) => match group {

@@ -37,7 +37,7 @@ pub use query::{Matches, Query, Row, Scope};
 pub use retrieval::{
     AnnouncedSop, IncomingInstance, InstanceSink, Part, RetrieveSummary, Selection, SinkError,
 };
-pub use settings::{DEFAULT_TIMEOUT, DimseSettings, TlsOptions, WebSettings};
+pub use settings::{DimseSettings, TlsOptions, WebSettings};
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -7,9 +7,6 @@ use tokio_rustls::rustls::ClientConfig;
 
 use crate::error::RemoteError;
 
-/// Allows for an archive that must first recall a study from tape.
-pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
-
 /// The PEM files for TLS.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TlsOptions {

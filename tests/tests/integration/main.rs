@@ -29,7 +29,6 @@ mod disaster_recovery_buckets;
 mod disk_stalls;
 mod enrollment;
 mod entry_points;
-mod forwarder;
 mod full_disks;
 mod gateway_health;
 mod golden_cluster;

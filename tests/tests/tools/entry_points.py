@@ -227,15 +227,6 @@ def migrate_out(study):
     return remote_files
 
 
-def forward(study):
-    def delivered():
-        return json.loads(cli("exchange forward status --routes routes.toml --json").stdout)["delivered_count"]
-
-    before = delivered()
-    cli(f"study label add forward {study}")
-    wait_until("the forwarder", lambda: delivered() > before)
-
-
 ENTRY_POINTS = {
     "C-STORE": lambda path: c_store(GATEWAY_PORT, path),
     "STOW-RS": stow,
@@ -257,7 +248,6 @@ OUTPUTS = {
     "study get via a node": lambda study: written_by(f"study get {study} {APPLICATION} --via-node", f"node-{study}"),
     "exchange media export": lambda study: written_by(f"exchange media export --study {study}", f"medium-{study}"),
     "exchange migrate out": migrate_out,
-    "forwarder": lambda study: collect(lambda: forward(study)),
 }
 
 
@@ -291,7 +281,7 @@ def originals_need_their_own_permission():
 
 def exports_name_their_recipient():
     records = cli("security audit show --actor gateway/application --action export --json").stdout
-    assert "ae/FORWARDED" in records and "web/127.0.0.1" in records, records
+    assert "web/127.0.0.1" in records, records
     cli("access block web/127.0.0.1")
     remote_files.clear()
     assert "is blocked" in migrate("out", "2.25.1", "blocked").stderr and not remote_files
@@ -361,26 +351,12 @@ peer.add_supported_context(uid.CTImageStorage, uid.ImplicitVRLittleEndian)
 peer.add_supported_context(COMMITMENT, scu_role=True, scp_role=True)
 handlers = [(evt.EVT_C_STORE, on_store), (evt.EVT_N_EVENT_REPORT, on_report)]
 peer.start_server(("127.0.0.1", int(PEER_PORT)), block=False, evt_handlers=handlers)
-Path("routes.toml").write_text(f"""state_dir = "forwarder"
-[[routes]]
-name = "labeled"
-labels = ["forward"]
-events = ["labeled"]
-dicom = {{address = "127.0.0.1:{PEER_PORT}", ae_title = "FORWARDED"}}
-""")
 settings = credentials | {"ENDPOINTS": ",".join(ENDPOINTS), "TENANT": tenant}
-processes = [
-    subprocess.Popen(
-        [sys.executable, REPOSITORY / "docs/developers/gateway.py", f"127.0.0.1:{EXAMPLE_PORT}", f"PEER=127.0.0.1:{PEER_PORT}"],
-        env={f"PACSVAULT_{name}": value for name, value in settings.items()} | {"PYTHONPATH": "."},
-    ),
-    subprocess.Popen(
-        [BINARY, *f"--config admin.toml exchange forward run --routes routes.toml {APPLICATION} --via-node".split()],
-        stderr=open("forwarder.log", "w"),
-    ),
-]
+example_gateway = subprocess.Popen(
+    [sys.executable, REPOSITORY / "docs/developers/gateway.py", f"127.0.0.1:{EXAMPLE_PORT}", f"PEER=127.0.0.1:{PEER_PORT}"],
+    env={f"PACSVAULT_{name}": value for name, value in settings.items()} | {"PYTHONPATH": "."},
+)
 try:
-    wait_until("the forwarder", lambda: "following the change feed" in Path("forwarder.log").read_text())
     wait_until("the example gateway", lambda: request(EXAMPLE_PORT, lambda association: association.is_established))
     all_combinations_agree()
     originals_need_their_own_permission()
@@ -391,5 +367,4 @@ try:
     example_gateway_finds_and_commits()
     example_gateway_stores_through_a_site_outage()
 finally:
-    for process in processes:
-        process.kill()
+    example_gateway.kill()

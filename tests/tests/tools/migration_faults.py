@@ -7,9 +7,11 @@ import contextlib
 import copy
 import socket
 import ssl
+import subprocess
 from pathlib import Path
 
 from migration_support import (
+    BIN_DIR,
     CLUSTER,
     DICOM_PORT,
     RECEIVER_PORT,
@@ -206,6 +208,9 @@ def destination_receives_the_outgoing_view():
         migrate("note-out", f"out {ARCHIVE} {study_list('7.1')}")
     assert list(destination.records) == [kept.SOPInstanceUID], list(destination.records)
     assert destination.records[kept.SOPInstanceUID].IssuerOfPatientID == "OLD"
+    admin = [BIN_DIR / "pacsvault", "--config", CLUSTER / "admin.toml"]
+    exports = subprocess.check_output([*admin, *"security audit show --action export --json".split()], text=True)
+    assert "ae/FAULTY" in exports, exports
 
 
 def unknown_move_destination_is_explained():

@@ -316,8 +316,7 @@ impl Report for CertificateIssued<'_> {
                     "Write a keyring for the tenants that gateway {name} serves:\n  pacsvault security key \
                      restrict main --keyring {0}/keyring.toml --out {0}/gateway-keyring.toml\nCopy \
                      these two files and ca.pem to the gateway, and install that keyring there as \
-                     keyring.toml.\nA client that sets via_node, such as the forwarder, needs no \
-                     keyring.",
+                     keyring.toml.\nA client that sets via_node needs no keyring.",
                     path_text(self.ca_dir)
                 )
             }

@@ -163,7 +163,7 @@ async fn exchange(request: Request<'_>) -> Result<Response, Error> {
 ///
 /// # Errors
 /// Fails if the URL is invalid, or if the request would leave this host unencrypted.
-pub fn parse_url(text: &str) -> Result<Url, Error> {
+fn parse_url(text: &str) -> Result<Url, Error> {
     let url = Url::parse(text).map_err(|error| Error::InvalidUrl(error.to_string()))?;
     // The check uses the parsed URL, because the parser accepts spellings that a comparison of
     // prefixes would miss.
@@ -187,12 +187,11 @@ pub fn is_local(url: &Url) -> bool {
     host == "localhost" || address.is_ok_and(|address| address.is_loopback())
 }
 
-/// Builds an asynchronous client for repeated requests to `url`, which must come from
-/// [`parse_url`]. The caller must limit the duration of each request and the size of its response.
+/// Builds the client for a request to `url`, which must come from [`parse_url`].
 ///
 /// # Errors
 /// Fails if TLS or the proxy cannot be configured.
-pub fn build_client(url: &Url, ca_pem: &str) -> Result<Client, Error> {
+fn build_client(url: &Url, ca_pem: &str) -> Result<Client, Error> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(
         CertificateDer::pem_slice_iter(ca_pem.as_bytes()).filter_map(Result::ok),

@@ -349,31 +349,3 @@ groups:
             The controller of cluster {{ $labels.job }} has not been ready for two hours. Its log states what it is
             waiting for.
           runbook_url: docs/runbooks/rollout-failed.md
-
-  - name: pacsvault-forwarder
-    rules:
-      - alert: PacsvaultForwarderLagging
-        expr: max by (job, route) (pacsvault_forwarder_lag_seconds) > 900
-        for: 5m
-        labels:
-          severity: warning
-        annotations:
-          summary: A route is more than 15 minutes behind.
-          description: >-
-            Route {{ $labels.route }} of cluster {{ $labels.job }} is more than 15 minutes behind the change feed.
-            Its destination may be missing studies or notifications.
-          runbook_url: docs/runbooks/forwarding-delayed.md
-
-      - alert: PacsvaultForwarderDown
-        expr: |
-          group by (job, route) (last_over_time(pacsvault_forwarder_lag_seconds[2d]))
-            unless group by (job, route) (pacsvault_forwarder_lag_seconds)
-        for: 10m
-        labels:
-          severity: warning
-        annotations:
-          summary: The forwarder of a route is not running.
-          description: >-
-            No forwarder reports route {{ $labels.route }} of cluster {{ $labels.job }}. Start the forwarder before
-            its events expire from the change feed.
-          runbook_url: docs/runbooks/forwarding-delayed.md
