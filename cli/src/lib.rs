@@ -1,6 +1,5 @@
-//! The tools of the `pacsvault` command that no other program uses: the load generators, the
-//! development cluster and the sizing estimate.
+//! The tools of the `pacsvault` command that no other program uses: the load generators and the
+//! development cluster.
 
 pub mod bench;
 pub mod dev;
-pub mod sizing;

@@ -5,7 +5,6 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 use clap::{Args, Subcommand};
 
 use crate::{
-    estimate::Estimate,
     examples::examples,
     values::{ProfileArg, parse_bounded_duration},
 };
@@ -38,32 +37,6 @@ pub enum Cluster {
         ),
     ]))]
     Plan(Plan),
-    /// Estimate disks, memory, bandwidth and cloud cost over the years
-    ///
-    /// The command calculates the requirements of each year from the study volume and the retention
-    /// period, and plots the capacity. It also projects the time for a rebuild and a recovery, and
-    /// shows when to start a second cluster. It does not need a cluster.
-    ///
-    /// To estimate the cost of object storage, give the four prices of your provider in any one
-    /// currency. There are no built-in prices. The monthly cost includes storage, uploads and their
-    /// read-back, scrubbing, listing, and reads of cold studies. The one-time costs of rebuilding a
-    /// site or a bucket and of leaving the provider are shown separately. A GB is 1,000,000,000
-    /// bytes.
-    #[command(allow_negative_numbers = true, after_help = examples(&[
-        (
-            "Size three sites for ten years of studies",
-            "pacsvault cluster estimate --studies-per-year 100000 --study-size 190MB \\\n  --instances-per-study 440 --retention-years 10",
-        ),
-        (
-            "Estimate the cost of two sites and a cloud, and plot the capacity",
-            "pacsvault cluster estimate --studies-per-year 100000 --study-size 190MB \\\n  --instances-per-study 440 --retention-years 10 --growth 5 \\\n  --topology two-sites-and-cloud --plot capacity.svg \\\n  --storage-price 0.01 --egress-price 0.05 --put-price 0.01 --get-price 0.001",
-        ),
-        (
-            "Move studies to two provider buckets after three years",
-            "pacsvault cluster estimate --studies-per-year 100000 --study-size 190MB \\\n  --instances-per-study 440 --retention-years 30 --cold-after-years 3",
-        ),
-    ]))]
-    Estimate(Box<Estimate>),
     /// Predict the effect of losing sites, nodes or volumes
     ///
     /// The command uses the current placement of the data to report what would remain readable and

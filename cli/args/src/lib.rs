@@ -22,7 +22,6 @@ mod command;
 pub mod config;
 mod conflict;
 pub mod dev;
-mod estimate;
 mod examples;
 pub mod feed;
 mod format;
@@ -65,7 +64,6 @@ pub use self::{
     cluster::{Cluster, EvictionWebhook, Membership, Plan, WhatIf},
     command::{Cli, Command, Global},
     conflict::{Conflict, Keep},
-    estimate::{Estimate, EstimateTopology},
     format::Format,
     gateway::Gateway,
     groups::{

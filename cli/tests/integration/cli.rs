@@ -287,23 +287,6 @@ fn plan_shows_erasure_code_and_overhead() {
 }
 
 #[test]
-fn estimate_needs_no_cluster() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let line = "cluster estimate --json --plot capacity.svg --studies-per-year 12000 \
-                --study-size 200MB --instances-per-study 365 --retention-years 3 \
-                --topology two-sites-and-cloud --scrub-budget 1200MB --list-interval 438m \
-                --storage-price 0.01 --egress-price 0.1 --put-price 1 --get-price 0.1";
-    let output = pacsvault(dir.path(), &Vec::from_iter(line.split(' ')));
-    assert!(output.status.success(), "{}", stderr(&output));
-    let value: serde_json::Value = serde_json::from_slice(&output.stdout).expect("one JSON object");
-    assert_eq!(value["default_code"], "2+2");
-    assert_eq!(value["years"][2]["raw_disk_bytes"], 8_470_588_235_294_u64);
-    assert_eq!(value["years"][2]["cloud"]["monthly_cost"], 53.49);
-    let plot = std::fs::read_to_string(dir.path().join("capacity.svg")).expect("the plot exists");
-    assert!(plot.starts_with("<svg "), "{plot}");
-}
-
-#[test]
 fn plan_rejects_an_unachievable_durability_target() {
     let dir = tempfile::tempdir().expect("a directory");
     let rejected = pacsvault(

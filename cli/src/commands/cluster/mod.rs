@@ -1,8 +1,7 @@
-//! The `cluster` commands, which create a cluster, change its membership, evaluate its fault
-//! tolerance and estimate its size.
+//! The `cluster` commands, which create a cluster, change its membership and evaluate its fault
+//! tolerance.
 
 mod create;
-mod estimate;
 mod eviction_webhook;
 mod membership;
 mod plan;
@@ -23,7 +22,6 @@ pub async fn run(context: &Context, command: Cluster) -> Result<(), Failure> {
         Cluster::Membership(command) => membership::run(context, command).await,
         Cluster::Create(args) => create::run(context, args).await,
         Cluster::Plan(args) => plan::run(context, args).await,
-        Cluster::Estimate(args) => estimate::run(context, &args),
         Cluster::ConfirmTime { yes } => confirm_time(context, yes).await,
         Cluster::WhatIf(args) => what_if::run(context, args).await,
         Cluster::EvictionWebhook(args) => eviction_webhook::run(context, args).await,
