@@ -5,7 +5,7 @@ use clap::Args;
 
 use crate::{
     bugs, build::Build, crash_points, cycles, docs, grpc_reference, layers, manifests,
-    observability, prerequisites, probes, protobuf, setup, systemd, threat_model, tools,
+    observability, prerequisites, probes, protobuf, setup, systemd, tools,
 };
 
 #[derive(Args)]
@@ -33,7 +33,6 @@ pub fn run(options: &CheckOptions) -> anyhow::Result<()> {
     grpc_reference::check()?;
     protobuf::check()?;
     probes::run()?;
-    threat_model::check()?;
     bugs::check()?;
     manifests::check()?;
     systemd::run()?;

@@ -13,7 +13,6 @@ mod check;
 mod checkout;
 mod cluster_health;
 mod conda;
-mod controls;
 mod crash_points;
 mod cycles;
 mod debian;
@@ -34,7 +33,6 @@ mod setup;
 mod suite;
 mod systemd;
 mod test;
-mod threat_model;
 mod tools;
 
 use std::process::ExitCode;

@@ -575,7 +575,7 @@ pub fn skips_are_errors() -> bool {
 ///
 /// # Errors
 /// Fails when `CI` is set.
-pub fn skip(check: &str, reason: &str) -> anyhow::Result<()> {
+fn skip(check: &str, reason: &str) -> anyhow::Result<()> {
     ensure!(
         !skips_are_errors(),
         "cannot run {check}, and skipping is not allowed because CI is set: {reason}"

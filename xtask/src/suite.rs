@@ -40,9 +40,9 @@ pub struct Selection {
 #[derive(Debug, Default)]
 pub struct Results {
     /// Names of the tests that passed, including their module paths.
-    pub passed: Vec<String>,
-    pub failed: Vec<String>,
-    pub skipped: BTreeSet<String>,
+    passed: Vec<String>,
+    failed: Vec<String>,
+    skipped: BTreeSet<String>,
     /// The crash points that passing tests exercised.
     pub crash_points: BTreeSet<String>,
     /// The duration in seconds and the name of each test, slowest first.

@@ -13,7 +13,7 @@ use clap::Args;
 use crate::{
     bugs,
     build::Build,
-    controls, crash_points, prerequisites, setup,
+    crash_points, setup,
     suite::{self, Selection},
     tools,
 };
@@ -108,14 +108,6 @@ pub fn run(options: &TestOptions) -> anyhow::Result<()> {
         return Ok(());
     }
     crash_points::check_coverage(&results.crash_points, false)?;
-    if results.skipped.is_empty() {
-        controls::write(&results.passed)?;
-    } else {
-        prerequisites::skip(
-            "the update of docs/evaluation/compliance.md",
-            "it requires a run without skipped tests",
-        )?;
-    }
     if options.full {
         bugs::simulate(&["--bugs".to_owned()])
     } else {
