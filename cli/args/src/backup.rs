@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// The default name of a repository in job reports.
-pub const DEFAULT_REPO_NAME: &str = "main";
+const DEFAULT_REPO_NAME: &str = "main";
 
 #[derive(Debug, Subcommand)]
 pub enum Backup {
@@ -40,8 +40,8 @@ pub enum Backup {
     Init(Repo),
     /// Create an incremental backup
     ///
-    /// The backup covers all tenants unless you set `--tenant`. It requires a certificate with the
-    /// backup role, and never deletes anything from the repository.
+    /// The backup covers all tenants. It requires a certificate with the backup role, and never
+    /// deletes anything from the repository.
     ///
     /// If some data cannot be read, or the command is interrupted, the rest is saved and the exit
     /// code is 1 (PV-TRANSFER-INCOMPLETE). The next run continues from there.
@@ -49,10 +49,6 @@ pub enum Backup {
         (
             "Run a daily backup, and have the cluster warn if the next one is late",
             "pacsvault backup run --expect-every 24h",
-        ),
-        (
-            "Back up one tenant to its own repository",
-            "pacsvault backup run --tenant research --repo /mnt/research \\\n  --repo-name research",
         ),
     ]))]
     Run(Run),
@@ -280,8 +276,7 @@ pub struct Recover {
     /// CA certificate of the cluster that was backed up, if it differs from `--ca`
     #[arg(long, value_name = "FILE")]
     pub trust_ca: Option<PathBuf>,
-    /// Accept a snapshot that is incomplete, does not cover all tenants, or has patient merges that
-    /// depend on other keys
+    /// Accept a snapshot that is incomplete, or has patient merges that depend on other keys
     #[arg(long)]
     pub partial: bool,
     /// Finish the recovery without the files that cannot be read

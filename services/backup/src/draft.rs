@@ -364,7 +364,7 @@ impl Draft {
         if let Some(part) = last.filter(|part| part.blobs < self.part_blobs_max) {
             return Ok(part.number);
         }
-        // Other parts may belong to the backups of another cluster or tenant.
+        // Other parts may belong to the backups of another cluster.
         let root = &self.root.restic;
         let number = root.unused_part_after(last.map_or(0, |part| part.number))?;
         root.part(number).create_part(root)?;

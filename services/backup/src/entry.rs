@@ -27,9 +27,6 @@ pub struct SnapshotInfo {
     pub format: u32,
     /// The ID of the cluster that was backed up.
     pub cluster: String,
-    /// The tenant to which the backup was restricted. If this is `None`, the backup covers all
-    /// tenants that the client could read.
-    pub tenant_filter: Option<String>,
     /// The tenants in the snapshot.
     pub tenants: Vec<String>,
     /// The time at which the backup finished, in milliseconds since the Unix epoch.

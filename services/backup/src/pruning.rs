@@ -12,11 +12,9 @@
 //!   only if its storage time is within one hour of its claimed finish time.
 //! - The durations in `PruningRules` are measured back from the current time. A snapshot that was
 //!   stored within [`PruningRules::all`] is *recent*. It is kept, however many snapshots follow it.
-//! - The last [`LAST_KEPT`] good snapshots of each series (defined below) are kept regardless of
-//!   their age.
-//! - Nothing is pruned from a series (the snapshots with the same cluster and tenant filter) that
-//!   has no recent complete snapshot. This protects the snapshots if backups have stopped or the
-//!   clock is wrong.
+//! - The last [`LAST_KEPT`] good snapshots of each cluster are kept regardless of their age.
+//! - If a cluster has no recent complete snapshot, none of its snapshots is pruned. This protects
+//!   them if backups have stopped or the clock is wrong.
 //! - This module trusts the size that each snapshot claims. The caller must therefore get the list
 //!   from [`crate::Repository::verified_snapshots`], which verifies the sizes.
 //! - Misdated, foreign and unreadable snapshots are kept until an operator removes them explicitly.
@@ -28,7 +26,7 @@ use pacsvault_model::ids::{DisplayDuration, WallMillis};
 
 use crate::entry::{SnapshotEntry, SnapshotInfo};
 
-/// The number of most recent good snapshots in a series that are kept regardless of their age.
+/// The number of most recent good snapshots of a cluster that are kept regardless of their age.
 pub const LAST_KEPT: usize = 3;
 /// The tolerated difference between the clocks of the backup client and the storage backend.
 pub(crate) const CLOCK_SKEW_MAX_MILLIS: u64 = 3_600_000;
@@ -52,7 +50,7 @@ pub enum SnapshotState {
     /// The snapshot is complete and correctly dated.
     Good,
     /// The snapshot is complete and correctly dated, but has less than half of the objects or bytes
-    /// of an earlier good one in its series. Shrunk snapshots are pruned as a separate group, so
+    /// of an earlier good one of its cluster. Shrunk snapshots are pruned as a separate group, so
     /// they never displace a good one.
     Shrunk,
     /// The snapshot lacks some data. It is pruned when it is no longer recent and a recent complete
@@ -91,13 +89,6 @@ impl SnapshotState {
     }
 }
 
-/// Identifies the snapshots that have the same cluster and tenant filter.
-type Series<'a> = (&'a str, Option<&'a str>);
-
-fn series(info: &SnapshotInfo) -> Series<'_> {
-    (&info.cluster, info.tenant_filter.as_deref())
-}
-
 /// Returns the indexes of `entries` in the order in which the snapshots were stored.
 fn storage_order(entries: &[SnapshotEntry]) -> Vec<usize> {
     let mut order = Vec::from_iter(0..entries.len());
@@ -105,21 +96,21 @@ fn storage_order(entries: &[SnapshotEntry]) -> Vec<usize> {
     order
 }
 
-/// Returns whether `entry` is a checkpoint that a later snapshot of its series has made obsolete.
+/// Returns whether `entry` is a checkpoint that a later snapshot of its cluster has made obsolete.
 pub fn is_obsolete_checkpoint(entry: &SnapshotEntry, entries: &[SnapshotEntry]) -> bool {
     entry.info.as_ref().is_some_and(|info| {
         let mut later = entries
             .iter()
             .filter(|other| other.time > entry.time)
             .filter_map(|other| other.info.as_ref());
-        info.checkpoint && !info.complete && later.any(|other| series(other) == series(info))
+        info.checkpoint && !info.complete && later.any(|other| other.cluster == info.cluster)
     })
 }
 
 /// Returns the state of each snapshot in `entries`.
 pub fn classify(entries: &[SnapshotEntry], now: WallMillis) -> Vec<SnapshotState> {
     let mut states = vec![SnapshotState::Unreadable; entries.len()];
-    let mut largest: BTreeMap<Series, (u64, u64)> = BTreeMap::new();
+    let mut largest: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
     for index in storage_order(entries) {
         let entry = &entries[index];
         let is_misdated = |info: &SnapshotInfo| {
@@ -133,7 +124,7 @@ pub fn classify(entries: &[SnapshotEntry], now: WallMillis) -> Vec<SnapshotState
             Some(info) if is_misdated(info) => SnapshotState::Misdated,
             Some(info) if !info.complete => SnapshotState::Incomplete,
             Some(info) => {
-                let (objects, size_bytes) = largest.entry(series(info)).or_default();
+                let (objects, size_bytes) = largest.entry(info.cluster.as_str()).or_default();
                 if info.objects < objects.div_ceil(2) || info.size_bytes < size_bytes.div_ceil(2) {
                     SnapshotState::Shrunk
                 } else {
@@ -155,9 +146,9 @@ pub fn plan(
 ) -> Vec<PruningDecision> {
     let states = classify(entries, now);
     let mut keep_reasons = vec![Some("can only be removed with --snapshot"); entries.len()];
-    let mut groups: BTreeMap<(Series, SnapshotState), Vec<usize>> = BTreeMap::new();
-    // The time at which the latest complete snapshot of each series was stored.
-    let mut latest_complete: BTreeMap<Series, WallMillis> = BTreeMap::new();
+    let mut groups: BTreeMap<(&str, SnapshotState), Vec<usize>> = BTreeMap::new();
+    // The time at which the latest complete snapshot of each cluster was stored.
+    let mut latest_complete: BTreeMap<&str, WallMillis> = BTreeMap::new();
     for index in storage_order(entries) {
         let Some(info) = entries[index]
             .info
@@ -167,18 +158,18 @@ pub fn plan(
             continue;
         };
         groups
-            .entry((series(info), states[index]))
+            .entry((info.cluster.as_str(), states[index]))
             .or_default()
             .push(index);
         if info.complete {
-            latest_complete.insert(series(info), entries[index].stored_at);
+            latest_complete.insert(info.cluster.as_str(), entries[index].stored_at);
         }
     }
     let is_within =
         |time: WallMillis, window: DisplayDuration| now.0.saturating_sub(time.0) <= window.0;
-    for ((series, state), group) in groups {
+    for ((cluster, state), group) in groups {
         let has_recent_complete = latest_complete
-            .get(&series)
+            .get(cluster)
             .is_some_and(|&stored_at| is_within(stored_at, rules.all));
         let mut covered_periods = BTreeSet::new();
         for (position, &index) in group.iter().enumerate() {

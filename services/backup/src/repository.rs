@@ -115,7 +115,7 @@ impl Repository {
         let entries = self.snapshots()?;
         let entry = match id.filter(|id| *id != "latest") {
             Some(id) => find_by_prefix(&entries, id)?,
-            None => find_latest(&entries, None)?,
+            None => find_latest(&entries)?,
         };
         let mut classified = entries
             .iter()
@@ -311,35 +311,20 @@ pub fn find_by_prefix<'a>(
     }
 }
 
-/// Returns the latest complete snapshot that contains `tenant` and is not dated in the future. If
-/// `tenant` is `None`, a snapshot that covers all tenants is preferred over one that covers a
-/// single tenant.
+/// Returns the latest complete snapshot that is not dated in the future.
 ///
 /// # Errors
 /// Fails if there is no such snapshot.
-pub fn find_latest<'a>(
-    entries: &'a [SnapshotEntry],
-    tenant: Option<&str>,
-) -> Result<&'a SnapshotEntry, Error> {
-    let candidates = entries
+pub fn find_latest(entries: &[SnapshotEntry]) -> Result<&SnapshotEntry, Error> {
+    entries
         .iter()
         .filter(|entry| has_plausible_time(entry))
-        .filter_map(|entry| Some((entry, entry.info.as_ref()?)));
-    candidates
-        .filter(|(_, info)| {
-            info.complete
-                && tenant.is_none_or(|tenant| info.tenants.iter().any(|name| name == tenant))
-        })
-        .max_by_key(|(entry, info)| (tenant.is_some() || info.tenant_filter.is_none(), entry.time))
-        .map(|(entry, _)| entry)
+        .filter(|entry| entry.info.as_ref().is_some_and(|info| info.complete))
+        .max_by_key(|entry| entry.time)
         .ok_or_else(|| {
-            let tenant_clause = tenant
-                .map(|tenant| format!(" of tenant {tenant}"))
-                .unwrap_or_default();
-            Error::Repository(format!(
-                "the repository has no complete snapshot{tenant_clause}; run `pacsvault backup \
-                 list` to see all snapshots"
-            ))
+            let text = "the repository has no complete snapshot; run `pacsvault backup list` to \
+                        see all snapshots";
+            Error::Repository(text.to_owned())
         })
 }
 

@@ -7,7 +7,7 @@
 //! - The snapshot file of the root is written last, when it is known whether the backup is complete.
 //!   A run that is killed earlier leaves its checkpoints, and files that no snapshot of the root needs.
 //! - The parent of an incremental backup (the snapshot whose unchanged data it reuses) has the same
-//!   cluster and tenant filter.
+//!   cluster.
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -37,8 +37,6 @@ pub const PART_BLOBS_MAX: u64 = 1_000_000;
 /// The options of a backup.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// Restricts the backup to one tenant.
-    pub tenant_filter: Option<Tenant>,
     /// Whether to read all data instead of building on a parent snapshot.
     pub force: bool,
     /// How long the backup reads content before it writes its first checkpoint.
@@ -88,22 +86,12 @@ impl Repository {
         let mut started_at = Timestamp::now();
         let layout = runtime.block_on(client.coordinator().recent_layout())?;
         let mut tenants = runtime.block_on(client.governance().tenants())?;
-        if let Some(tenant_filter) = &options.tenant_filter {
-            tenants.retain(|tenant| tenant == tenant_filter);
-            if tenants.is_empty() {
-                return Err(Error::Repository(format!(
-                    "cannot back up tenant {tenant_filter}: it has never stored data in this \
-                     cluster"
-                )));
-            }
-        }
         tenants.sort();
         let mut empty_tenants = runtime.block_on(metadata::empty_tenants(client))?;
-        empty_tenants.retain(|tenant| options.tenant_filter.is_none() && !tenants.contains(tenant));
+        empty_tenants.retain(|tenant| !tenants.contains(tenant));
         let mut info = SnapshotInfo {
             format: FORMAT_VERSION,
             cluster: layout.cluster.to_string(),
-            tenant_filter: options.tenant_filter.as_ref().map(Tenant::to_string),
             tenants: tenants.iter().map(Tenant::to_string).collect(),
             ..SnapshotInfo::default()
         };
@@ -113,7 +101,7 @@ impl Repository {
         let mut entries = self.snapshots()?;
         let mut draft = Draft::new(
             self.root.open_indexed()?,
-            &parent_candidates(&entries, &info),
+            &parent_candidates(&entries, &info.cluster),
             options.part_blobs_max,
         );
         let is_included = |name: &String| {
@@ -158,7 +146,7 @@ impl Repository {
                 .restart
                 .take_if(|_| is_finished && !cluster.is_stopped());
             let mut file = draft.write_root(&cluster, |parent, feed| {
-                feed_catalog(&cluster, &tenants, parent, feed)
+                feed_catalog(&cluster, parent, feed)
             })?;
             let has_problems = progress.problems().0 > 0;
             info.checkpoint = !is_finished && !cluster.is_stopped();
@@ -193,10 +181,7 @@ impl Repository {
         let id = entry.id.clone();
         let stored_at = entry.stored_at;
         entries.push(entry);
-        let is_comparable = |other: &SnapshotInfo| {
-            other.complete
-                && (&other.cluster, &other.tenant_filter) == (&info.cluster, &info.tenant_filter)
-        };
+        let is_comparable = |other: &SnapshotInfo| other.complete && other.cluster == info.cluster;
         let comparable = entries
             .iter()
             .zip(classify(&entries, stored_at))
@@ -228,9 +213,6 @@ impl Repository {
         if info.checkpoint {
             file.tags.add("checkpoint".to_owned());
         }
-        info.tenant_filter
-            .iter()
-            .for_each(|tenant| file.tags.add(format!("only-{tenant}")));
         file.description =
             Some(serde_json::to_string(info).expect("strings and integers always serialize"));
         self.root.save_snapshot(file, &info.cluster)
@@ -276,17 +258,13 @@ impl Phase {
     }
 }
 
-/// Returns the IDs of the snapshots with the same cluster and tenant filter, latest first.
-fn parent_candidates<'a>(entries: &'a [SnapshotEntry], new: &SnapshotInfo) -> Vec<&'a str> {
-    let is_same_series = |info: &SnapshotInfo| {
-        info.cluster == new.cluster && info.tenant_filter == new.tenant_filter
-    };
+/// Returns the IDs of the snapshots of `cluster`, latest first.
+fn parent_candidates<'a>(entries: &'a [SnapshotEntry], cluster: &str) -> Vec<&'a str> {
+    let is_of_cluster = |info: &SnapshotInfo| info.cluster == cluster;
     entries
         .iter()
         .rev()
-        .filter(|entry| {
-            has_plausible_time(entry) && entry.info.as_ref().is_some_and(is_same_series)
-        })
+        .filter(|entry| has_plausible_time(entry) && entry.info.as_ref().is_some_and(is_of_cluster))
         .map(|entry| entry.id.as_str())
         .collect()
 }
@@ -295,7 +273,6 @@ fn parent_candidates<'a>(entries: &'a [SnapshotEntry], new: &SnapshotInfo) -> Ve
 /// problem, which makes the snapshot incomplete.
 fn feed_catalog(
     cluster: &ClusterSource,
-    tenants: &[Tenant],
     parent_snapshot: Option<&Snapshot>,
     feed: &mut Feed,
 ) -> Result<(), Error> {
@@ -323,7 +300,6 @@ fn feed_catalog(
     };
     match cluster.runtime.block_on(metadata::export_catalog(
         &cluster.client,
-        tenants,
         &saved_segments,
         feed_file,
     )) {

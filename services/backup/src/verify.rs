@@ -78,10 +78,7 @@ impl Repository {
                 progress,
             )?;
         }
-        let entry = id.map_or_else(
-            || find_latest(&entries, None),
-            |id| find_by_prefix(&entries, id),
-        )?;
+        let entry = id.map_or_else(|| find_latest(&entries), |id| find_by_prefix(&entries, id))?;
         let snapshot = self.open_snapshot(entry)?;
         record_corruption(snapshot.verify(data_subset, progress), progress)?;
         Ok(snapshot)

@@ -124,7 +124,6 @@ impl Fixture<'_> {
         };
         let client = runtime.block_on(async { Client::connect(config) })?;
         let options = Options {
-            tenant_filter: None,
             force: false,
             checkpoint_interval: Duration::MAX,
             part_blobs_max: 1,
@@ -309,10 +308,6 @@ fn incremental_backups_are_restorable_with_restic_alone() -> Result<()> {
             work_counters(&fixture.last_row("backup run")?),
             [0, 0, objects + 3 - u64::from(slices)]
         );
-        assert_eq!(
-            work_counters(&fixture.last_row("backup run --tenant archive --repo-name archive")?),
-            [1, 1, 0]
-        );
         let current_files = read_files(&fixture.dir.join("repository"))?;
         ensure!(
             files_after_first_run
@@ -323,7 +318,7 @@ fn incremental_backups_are_restorable_with_restic_alone() -> Result<()> {
 
         let snapshots: Vec<Value> =
             serde_json::from_str(&fixture.restic("snapshots --json --tag complete")?)?;
-        assert_eq!(snapshots.len(), 6);
+        assert_eq!(snapshots.len(), 5);
         fixture.restic("check --read-data")?;
         let started_at = Instant::now();
         fixture.restore_with_restic(snapshots[4]["short_id"].as_str().context("an id")?)?;
@@ -333,11 +328,11 @@ fn incremental_backups_are_restorable_with_restic_alone() -> Result<()> {
             serde_json::from_slice(&fs::read(fixture.dir.join("restored/catalog/policy.json"))?)?;
         ensure!(policy["grants"].is_array(), "{policy}");
 
-        let partial = fixture.command("backup run --tenant archive").output()?;
+        let one_tenant = fixture.command("backup run --tenant archive").output()?;
         assert_eq!(
-            partial.status.code(),
+            one_tenant.status.code(),
             Some(2),
-            "a partial backup could be mistaken for a complete one"
+            "a backup cannot be restricted to one tenant"
         );
 
         // The remaining commands run without access to a cluster.

@@ -14,30 +14,16 @@ use std::{
 use pacsvault_backup::{JobProgress, Problem, job::Job};
 use pacsvault_cli_args::backup::Reporting;
 use pacsvault_client::Client;
-use pacsvault_model::ids::Tenant;
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
 
 use crate::{
-    context::Context,
     failure::Failure,
     output::{Output, Report, count_text, eprint_line, size_text},
 };
 
 /// The interval at which the progress bar is updated.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
-
-/// Returns the tenant given with `--tenant`. A tenant from a configuration file or the environment
-/// is only a default for other commands, and must not restrict a backup.
-pub fn tenant_filter(context: &Context) -> Result<Option<Tenant>, Failure> {
-    let tenant = context.global.tenant.as_ref();
-    tenant
-        .map(|name| {
-            name.parse()
-                .map_err(|error| Failure::usage(format!("{error}")))
-        })
-        .transpose()
-}
 
 /// Runs `work` on a blocking thread while showing a progress bar, then prints the problems that it
 /// recorded.

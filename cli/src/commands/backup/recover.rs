@@ -210,13 +210,6 @@ async fn plan_cluster_recovery(
             ),
             failure => failure,
         })?;
-    if !recovery.cluster.excluded_tenants.is_empty() && !args.partial {
-        let text = format!(
-            "cannot recover the entire cluster: the snapshot does not include these tenants: {}",
-            recovery.cluster.excluded_tenants.join(", ")
-        );
-        return Err(Failure::new(ErrorCode::RecoveryIncomplete, text).with_hint(PARTIAL_HINT));
-    }
     if recovery.identity.loses_patients() {
         let text = "cannot recover merges, demographic updates and legal holds on patients: they \
                     are encrypted with the keys of the original cluster";

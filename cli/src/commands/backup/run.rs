@@ -6,13 +6,13 @@ use pacsvault_backup::{
     job::Job,
     run::{BackupSummary, Options, PART_BLOBS_MAX},
 };
-use pacsvault_cli_args::backup::{DEFAULT_REPO_NAME, Run};
+use pacsvault_cli_args::backup::Run;
 use pacsvault_model::{catalog::reports::JobKind, ids::DisplayDuration};
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
 
-use super::job::{report_outcome, run_with_progress, tenant_filter, wait_for_interrupt};
+use super::job::{report_outcome, run_with_progress, wait_for_interrupt};
 use crate::{
     context::Context,
     failure::{ExitStatus, Failure},
@@ -21,17 +21,16 @@ use crate::{
 
 /// Creates a snapshot and reports the result to the cluster.
 pub async fn run(context: &Context, args: Run) -> Result<(), Failure> {
+    // Ignoring this global flag would copy more data to the repository than the user intended.
+    if context.global.tenant.is_some() {
+        let text = "cannot use --tenant with this command: a backup always covers all tenants";
+        return Err(Failure::usage(text));
+    }
     let options = Options {
-        tenant_filter: tenant_filter(context)?,
         force: args.force,
         checkpoint_interval: args.checkpoint_interval,
         part_blobs_max: PART_BLOBS_MAX,
     };
-    if options.tenant_filter.is_some() && args.reporting.repo_name == DEFAULT_REPO_NAME {
-        let text = "a single-tenant backup cannot use the default name, which identifies the \
-                    backup of the entire cluster";
-        return Err(Failure::usage(text).with_hint("choose another name with --repo-name"));
-    }
     let client = context.connect()?;
     let job = Job::begin(JobKind::Backup);
     let progress = job.progress.clone();

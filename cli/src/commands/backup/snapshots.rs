@@ -24,7 +24,7 @@ use pacsvault_ports::peer::ErrorCode;
 use pacsvault_runtime::wall_now;
 use serde_json::{Value, json};
 
-use super::job::{check_no_problems, report_outcome, run_with_progress, tenant_filter};
+use super::job::{check_no_problems, report_outcome, run_with_progress};
 use crate::{
     context::Context,
     failure::Failure,
@@ -115,7 +115,11 @@ pub async fn verify(context: &Context, args: Verify) -> Result<(), Failure> {
 }
 
 pub async fn restore(context: &Context, args: Restore) -> Result<(), Failure> {
-    let tenant = tenant_filter(context)?;
+    // A tenant from a configuration file or the environment must not restrict the restore.
+    let tenant = context.global.tenant.as_deref().map(str::parse::<Tenant>);
+    let tenant = tenant
+        .transpose()
+        .map_err(|error| Failure::usage(error.to_string()))?;
     let progress = Arc::<JobProgress>::default();
     let destination = path_text(&args.out);
     let restore_task = run_with_progress(
@@ -127,7 +131,7 @@ pub async fn restore(context: &Context, args: Restore) -> Result<(), Failure> {
             let entries = repository.snapshots()?;
             let entry = match args.snapshot.as_deref().filter(|id| *id != "latest") {
                 Some(id) => find_by_prefix(&entries, id)?,
-                None => find_latest(&entries, tenant.as_ref().map(Tenant::as_str))?,
+                None => find_latest(&entries)?,
             };
             let mut states = entries.iter().zip(pruning::classify(&entries, wall_now()));
             if let Some((_, state)) = states.find(|(candidate, state)| {

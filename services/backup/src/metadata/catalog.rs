@@ -67,10 +67,8 @@ pub struct Cluster {
     pub format: u32,
     /// The cluster ID.
     pub cluster: String,
-    /// The tenants whose content is in the snapshot.
+    /// The tenants that have stored data or created a bucket.
     pub tenants: Vec<String>,
-    /// The tenants that were not backed up.
-    pub excluded_tenants: Vec<String>,
     /// The names of all current and former nodes.
     pub nodes: Vec<String>,
     /// The profile for writes that do not specify one.
@@ -213,7 +211,6 @@ impl Profile {
 /// checkpoint, or if `emit` fails.
 pub(crate) async fn export_catalog<E: From<RequestError>>(
     client: &Client,
-    tenants: &[Tenant],
     saved_segments: &[&str],
     mut emit: impl FnMut(CatalogFile) -> Result<(), E>,
 ) -> Result<(), E> {
@@ -227,22 +224,18 @@ pub(crate) async fn export_catalog<E: From<RequestError>>(
     let layout = client.coordinator().linearizable_layout().await?;
     let (overview, mentioned_tenants) = fetch_overview(client).await?;
     let policy = overview.policy.unwrap_or_default();
-    let included_tenants = Vec::from_iter(tenants.iter().map(Tenant::to_string));
     let holds = fetch_holds(client, &mentioned_tenants).await?;
     let mut buckets = Vec::new();
-    for tenant in tenants {
-        buckets.extend(bucket::fetch_buckets(client, tenant).await?);
+    for tenant in &mentioned_tenants {
+        if overview.tenants.contains(&tenant.to_string()) {
+            buckets.extend(bucket::fetch_buckets(client, tenant).await?);
+        }
     }
     let cluster = Cluster {
         buckets,
         format: FORMAT_VERSION,
         cluster: layout.cluster.to_string(),
-        excluded_tenants: overview
-            .tenants
-            .into_iter()
-            .filter(|name| !included_tenants.contains(name))
-            .collect(),
-        tenants: included_tenants,
+        tenants: overview.tenants,
         nodes: layout
             .nodes
             .values()

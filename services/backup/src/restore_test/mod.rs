@@ -547,21 +547,8 @@ impl Source {
                     Err(error) => Err(Error::InventoryMismatch(error)),
                 }
             }
-            Self::Snapshot(snapshot) if samples.is_empty() => {
-                let tenant_filter = snapshot
-                    .entry()
-                    .info
-                    .as_ref()
-                    .and_then(|info| info.tenant_filter.as_deref());
-                for tenant in client
-                    .governance()
-                    .tenants()
-                    .await?
-                    .iter()
-                    .filter(|tenant| {
-                        tenant_filter.is_none_or(|tenant_filter| tenant_filter == tenant.as_str())
-                    })
-                {
+            Self::Snapshot(_) if samples.is_empty() => {
+                for tenant in &client.governance().tenants().await? {
                     if !client
                         .list_in_tenant(tenant, ListScope::Studies, Vec::new())
                         .await?
