@@ -77,8 +77,8 @@ impl Verification {
     /// Reads and verifies every shard of the given versions.
     ///
     /// With an operator certificate, the nodes verify their shards locally. With other
-    /// certificates, or if a node does not support that, this method falls back to
-    /// [`Verification::verify_by_transfer`], which transfers the shards.
+    /// certificates, this method uses [`Verification::verify_by_transfer`], which transfers the
+    /// shards.
     ///
     /// If one verification consists of several calls, pass the same `pack_findings` to each.
     ///
@@ -91,12 +91,7 @@ impl Verification {
         pack_findings: &mut PackFindings,
     ) -> Result<Vec<VerifiedObject>, RequestError> {
         if self.connection.credential_store.current().identity().role == Role::Operator {
-            match self.verify_on_nodes(versions, pack_findings).await {
-                Err(error) if error.code == ErrorCode::Unsupported => {
-                    tracing::info!(reason = %error, "node does not support shard verification; verifying through another node");
-                }
-                other => return other,
-            }
+            return self.verify_on_nodes(versions, pack_findings).await;
         }
         let mut results = Vec::with_capacity(versions.len());
         for version in versions {
@@ -110,11 +105,7 @@ impl Verification {
 
     /// Requests that the nodes verify every shard of the given versions locally. Requires an
     /// operator or node certificate.
-    ///
-    /// # Errors
-    /// Fails like [`Verification::verify_objects`], and with `PV-UNSUPPORTED` if a node does not
-    /// support local verification.
-    pub async fn verify_on_nodes(
+    async fn verify_on_nodes(
         &self,
         versions: &[CommittedVersion],
         pack_findings: &mut PackFindings,
@@ -398,9 +389,8 @@ fn into_batches(shards: Vec<PendingShard>) -> Vec<Vec<PendingShard>> {
     batches
 }
 
-/// Converts a node's response into one finding per shard. If the request was denied or is
-/// unsupported, the error is returned. After any other failed request, the shards are reported as
-/// unreachable.
+/// Converts a node's response into one finding per shard. If the request was denied, the error is
+/// returned. After any other failed request, the shards are reported as unreachable.
 fn to_findings(
     batch: Vec<PendingShard>,
     verifications: Result<Vec<ShardVerification>, RequestError>,
@@ -414,14 +404,7 @@ fn to_findings(
                 "internal error: a node returned the wrong number of shard verification results",
             ));
         }
-        Err(error)
-            if matches!(
-                error.code,
-                ErrorCode::Unsupported | ErrorCode::PermissionDenied
-            ) =>
-        {
-            return Err(error);
-        }
+        Err(error) if error.code == ErrorCode::PermissionDenied => return Err(error),
         Err(error) => {
             let unreachable = || ShardFinding::Unreachable(error.message.clone());
             return Ok(batch

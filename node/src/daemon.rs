@@ -27,9 +27,7 @@ use pacsvault_ports::{
 };
 use pacsvault_runtime::{TokioEnv, ignore_file_size_signal, wall_now};
 use pacsvault_search::{SearchDatabase, SearchService};
-use pacsvault_service::{
-    FORMAT_VERSION, LoopbackPeer, MemberIdentity, Node, Registry, ReplicaStarter,
-};
+use pacsvault_service::{LoopbackPeer, MemberIdentity, Node, Registry, ReplicaStarter};
 use pacsvault_transport::{
     CertificateSigner, Server, ServerTls, TonicPeer, limits::CONNECTIONS_MAX,
     link::format_error_chain, prefetch_addresses,
@@ -351,7 +349,6 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
             .cloned()
             .collect(),
         binary_version: env!("CARGO_PKG_VERSION").to_owned(),
-        format_version: FORMAT_VERSION,
     };
     // Bind the port first, so that two processes with the same configuration cannot both open the
     // stores.

@@ -16,7 +16,7 @@ use pacsvault_model::{
     shard::ShardId,
 };
 use pacsvault_ports::peer::RequestError;
-use pacsvault_service::{FORMAT_VERSION, Membership, Node, Registry};
+use pacsvault_service::{Membership, Node, Registry};
 use pacsvault_simdisk::kv as simkv;
 use pacsvault_simdisk::{DiskFaultEvent, OpKind, SilentWriteFault, SimDisk, kv::SimKvMedia};
 use pacsvault_volume::Volume;
@@ -224,8 +224,6 @@ pub struct Machine {
     pub is_initial_node: bool,
     /// Whether the machine was wiped and not yet reprovisioned. Such a machine does not start.
     pub wiped: bool,
-    /// The format version that the machine's binary supports.
-    pub format_version: u32,
     pub(crate) site_disks: SiteDisks,
     pub(crate) registry: Arc<MemoryRegistry>,
     /// The current clock skew, which persists across restarts.
@@ -283,7 +281,6 @@ impl Machine {
             power_loss,
             is_initial_node: false,
             wiped: false,
-            format_version: FORMAT_VERSION,
             site_disks: site_stores::new_disks(sim, scenario),
             registry: Arc::default(),
             skew,

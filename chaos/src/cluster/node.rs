@@ -338,7 +338,6 @@ impl Cluster {
                     .collect()
             },
             binary_version: "sim".to_owned(),
-            format_version: machine.format_version,
         }
     }
 

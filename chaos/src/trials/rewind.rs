@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use pacsvault_catalog::{Survivors, rewind::RecentShards};
 use pacsvault_consensus::{Error, Options, rewind};
-use pacsvault_model::{catalog::command::JoinNode, ids::WallMillis};
+use pacsvault_model::{
+    catalog::command::{COMMANDS_VERSION, JoinNode},
+    ids::WallMillis,
+};
 use pacsvault_ports::env::SharedEnv;
 use pacsvault_service::Registry;
 use pacsvault_simdisk::kv::SimKvMedia;
@@ -60,7 +63,7 @@ pub fn rewind_cluster(cluster: &Arc<Cluster>, to: WallMillis) -> Result<rewind::
             address: member.address.clone(),
             roles: member.roles,
             volumes: volumes.map(|volume| (volume.id, capacity_bytes)).collect(),
-            version: member.format_version,
+            version: COMMANDS_VERSION,
             key: None,
         };
         request.survivors.nodes.insert(node, description);

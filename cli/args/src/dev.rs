@@ -44,7 +44,6 @@ pub struct Dev {
 pub enum DevCommand {
     /// Show the addresses, example commands and processes of the running cluster
     #[command(
-        alias = "status",
         after_help = "Examples:\n  pacsvault dev info\n  pacsvault dev info --json | jq -r \
                       .dicomweb_url"
     )]

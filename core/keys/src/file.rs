@@ -82,7 +82,6 @@ struct StoredGeneration {
     number: u32,
     /// The time at which the generation becomes active, in milliseconds since the Unix epoch.
     from_millis: u64,
-    #[serde(default)]
     signature: String,
     /// The generation key, or the tenant keys.
     secret: StoredKeys,

@@ -543,8 +543,8 @@ fn check_tenant(tenant: &v1::TenantPolicy) -> Parsed<()> {
     })
 }
 
-/// Replicas use this conversion to read policies from the Raft log, so it must never reject a
-/// policy that an earlier release accepted.
+/// Replicas use this conversion to read policies from the Raft log, so a stricter check needs a
+/// new cluster version.
 impl TryFrom<v1::Policy> for Policy {
     type Error = InvalidField;
     fn try_from(message: v1::Policy) -> Parsed<Self> {

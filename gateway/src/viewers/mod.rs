@@ -203,7 +203,7 @@ impl Session {
     fn leased_index(&self, key: &ObjectKey) -> Option<LogIndex> {
         let state = lock(&self.state);
         let lease = state.lease.as_ref()?;
-        // A node that reports no index may run a release that does not wait for leases.
+        // A view has no index if the study has versions in the trash.
         let is_valid = lease.index > LogIndex(0) && lease.requested_at.elapsed() < LEASE_DURATION;
         (is_valid && !lease.hidden.contains(key.instance()?)).then_some(lease.index)
     }

@@ -122,7 +122,7 @@ pub async fn open_study(
     };
     let (mut view, covered_index) = request_view(archive, tenant, study, intent).await?;
     let freshness = match covered_index {
-        // The study has versions in the trash, or the node runs an earlier release.
+        // The study has versions in the trash.
         LogIndex(0) => Freshness::Linearizable,
         index => Freshness::AtLeast(index),
     };

@@ -765,17 +765,12 @@ fn load(kv: &dyn Kv) -> Result<Inner, Error> {
         }
     }
     let last = last.max(purged);
-    let mut terms = match kv.get(TERMS)? {
+    let terms = match kv.get(TERMS)? {
         Some(value) => TermIndex::from_row(
             decode_row::<TermsRow>(value).map_err(corrupt_record("term start positions"))?,
         ),
         None => TermIndex::default(),
     };
-    if let Some(last) = last {
-        // The term of the last entry is already recorded, unless an older release wrote the log. In
-        // that case, the terms of earlier entries remain unknown.
-        terms.append(last);
-    }
     // Entries that a crash removed from the tail were never durable here. The store is ordered, so
     // the remaining entries precede the recorded committed position and are committed too.
     let committed = committed.min(last);

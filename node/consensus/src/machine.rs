@@ -37,8 +37,7 @@ impl Catalog {
     /// Returns the next batch that rebuilds the derived tables from the records, or `None` if they
     /// are up to date. The caller must write each batch before it calls again.
     ///
-    /// The tables are stale after another release has applied entries, or after a snapshot from
-    /// another release was installed.
+    /// The tables are stale if a rebuild was interrupted, or if an upgrade has changed their code.
     pub(crate) fn rebuild_derived(&mut self) -> Result<Option<Batch>, Error> {
         if !self.machine.needs_derived_rebuild() {
             return Ok(None);

@@ -6,8 +6,6 @@
 //! - Every request is an [`Envelope`], which names the cluster, replica and incarnation of its
 //!   recipient.
 //! - Every message begins with the format byte.
-//! - Fields that a later release adds must be optional, because an older release neither sends nor
-//!   reads them.
 
 use bytes::Bytes;
 use openraft::{

@@ -515,14 +515,10 @@ impl Network {
                 RequestBody::Handshake(HandshakeRequest {}),
                 deadline,
             )
-            .await
+            .await?
         {
-            Ok(ResponseBody::Matched(matched)) => self.verify_match(matched.into()).await?,
-            Ok(_) => return Err(invalid_response("unexpected response type")),
-            // An older release does not support the handshake.
-            Err(error)
-                if error.code == ErrorCode::InvalidRaftMessage && error.class == Class::Reject => {}
-            Err(error) => return Err(error),
+            ResponseBody::Matched(matched) => self.verify_match(matched.into()).await?,
+            _ => return Err(invalid_response("unexpected response type")),
         }
         lock(&self.completed_handshakes).insert(to);
         Ok(())
@@ -631,11 +627,8 @@ impl Network {
                 if response.has_readers {
                     self.followers().record_reader(to, self.env.now());
                 }
-                // An older release does not report its clock.
-                if response.wall_millis > 0 {
-                    self.clocks
-                        .record(to, WallMillis(response.wall_millis), self.env.now());
-                }
+                self.clocks
+                    .record(to, WallMillis(response.wall_millis), self.env.now());
                 Ok(body)
             }
         }

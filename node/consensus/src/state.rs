@@ -881,8 +881,7 @@ mod tests {
                 payload,
             }])
             .expect("the store is healthy");
-        // Delete the markers of the derived tables, as if a release with different tables had
-        // written the store.
+        // Delete the markers of the derived tables, so that the receiver must rebuild them.
         let mut batch = Batch::default();
         source
             .kv

@@ -1,14 +1,11 @@
 //! The identity of a node, as given by its configuration and its certificate.
 
 use pacsvault_model::{
-    catalog::command::COMMANDS_VERSION,
     ids::{ClusterId, Incarnation, NodeName, SiteName},
     layout::Roles,
 };
 use pacsvault_ports::peer::Target;
 
-/// The highest version of catalog commands and storage formats that this build supports.
-pub const FORMAT_VERSION: u32 = COMMANDS_VERSION;
 /// The identity and role of this node.
 #[derive(Debug, Clone)]
 pub struct MemberIdentity {
@@ -27,7 +24,4 @@ pub struct MemberIdentity {
     pub join: Vec<Target>,
     /// The version of the binary, for display only.
     pub binary_version: String,
-    /// The highest version of commands and formats that the node advertises. It is
-    /// [`FORMAT_VERSION`], unless the node emulates an older release.
-    pub format_version: u32,
 }

@@ -49,7 +49,7 @@ mod warnings;
 
 pub use dispatcher::Dispatcher;
 pub use health::HealthMonitor;
-pub use identity::{FORMAT_VERSION, MemberIdentity};
+pub use identity::MemberIdentity;
 pub use launcher::ReplicaStarter;
 pub use loopback::LoopbackPeer;
 pub use membership::{Membership, MembershipOrigin, Registry};

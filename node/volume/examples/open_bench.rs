@@ -126,8 +126,7 @@ fn open_and_report(directory: &Path, round: u64) -> Store {
     store
 }
 
-/// Removes all checkpoints, as if the volume had been written by a release that does not support
-/// them.
+/// Removes all checkpoints, so that recovery scans every segment.
 fn remove_checkpoints(directory: &Path) {
     for entry in std::fs::read_dir(directory).unwrap().map(Result::unwrap) {
         if entry.file_name().to_string_lossy().starts_with("index-") {

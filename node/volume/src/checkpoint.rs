@@ -12,16 +12,15 @@
 //! afterward as usual. Once a checkpoint covers all of a finished segment, it is therefore never
 //! stale and never rewritten. A checkpoint of the entire index would be rewritten repeatedly,
 //! however little had changed. It would also have to be reconciled with the segments that were
-//! freed or written after it was saved, possibly by a release that does not support checkpoints.
-//! With one checkpoint per segment, a clean shutdown writes nothing, and recovery after `kill -9`
-//! takes no longer than after a clean shutdown.
+//! freed or written after it was saved. With one checkpoint per segment, a clean shutdown writes
+//! nothing, and recovery after `kill -9` takes no longer than after a clean shutdown.
 //!
 //! # Invariants
 //!
 //! - A checkpoint is a cache. It is used only if it is intact, belongs to this volume and matches
 //!   the segment header, and if its last record is still at the recorded offset. Otherwise the
-//!   segment is scanned from the start. These checks suffice because no software release modifies
-//!   anything before the newest record, and segment numbers are never reused.
+//!   segment is scanned from the start. These checks suffice because nothing before the newest
+//!   record is ever modified, and segment numbers are never reused.
 //! - A checkpoint lists, in log order, only records that are durable and final. No checkpoint is
 //!   saved while a mark that lists void records is waiting to be written. A mark is the record with
 //!   which a new run continues the log, and void records are the earlier records that recovery must

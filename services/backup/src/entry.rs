@@ -34,7 +34,6 @@ pub struct SnapshotInfo {
     /// Whether the snapshot contains everything that the cluster listed.
     pub complete: bool,
     /// Whether a backup wrote this incomplete snapshot to save its progress, and then continued.
-    #[serde(default)]
     pub checkpoint: bool,
     /// The number of studies.
     pub studies: u64,

@@ -58,8 +58,8 @@ impl From<&Share> for v1::Share {
     }
 }
 
-/// Replicas use this conversion to read shares from the Raft log, so it must never reject a share
-/// that an earlier release accepted.
+/// Replicas use this conversion to read shares from the Raft log, so a stricter check needs a new
+/// cluster version.
 impl TryFrom<v1::Share> for Share {
     type Error = InvalidField;
     fn try_from(message: v1::Share) -> Parsed<Self> {

@@ -56,7 +56,7 @@ const ROLLBACK_POINTS: [&str; 4] = [
     "consensus.12",
     "consensus.13",
 ];
-/// Reached by a replica whose catalog was written by a release without derived tables.
+/// Reached by a replica that must rebuild its derived tables.
 const REBUILD_POINT: &str = "consensus.9";
 /// The key prefix of the catalog rows that record the entry up to which each derived table is
 /// current.
@@ -310,7 +310,7 @@ async fn crash_while_rebuilding(tag: &'static str) {
             .collect::<Vec<_>>()
     };
     let all_markers = markers(&state);
-    // Delete the markers, as if a release without derived tables had written the store.
+    // Delete the markers, as the first step of a rebuild does.
     let mut batch = Batch::default();
     all_markers
         .iter()

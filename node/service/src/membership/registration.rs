@@ -12,7 +12,10 @@ use std::{
 
 use pacsvault_catalog::node_keys;
 use pacsvault_model::{
-    catalog::{Command, Outcome, Rejection, command::JoinNode},
+    catalog::{
+        Command, Outcome, Rejection,
+        command::{COMMANDS_VERSION, JoinNode},
+    },
     ids::{Digest, LayoutVersion},
 };
 use pacsvault_ports::{
@@ -88,7 +91,7 @@ impl Registrar {
                 .iter()
                 .map(|(id, local)| (*id, local.capacity_bytes))
                 .collect(),
-            version: identity.format_version,
+            version: COMMANDS_VERSION,
             key: self.key(),
         }
     }

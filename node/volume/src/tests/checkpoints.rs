@@ -430,57 +430,8 @@ fn records_after_checkpoint_of_newest_segment_are_recovered() {
     }
 }
 
-/// Simulates an older release that ignores checkpoint files while it writes, deletes, compacts and
-/// reuses segment files.
-#[test]
-fn checkpoints_stay_valid_after_release_that_ignores_them() {
-    let mut checkpoints_used = 0;
-    for seed in 1..=30 {
-        let mut random = TestRng(seed * 131);
-        let mut model = Model::default();
-        let disk = formatted_disk();
-        let write = |model: &mut Model, random: &mut TestRng, run_id: u64| {
-            let (store, _) = open(&disk, run_id).unwrap();
-            for round in 0..10 {
-                let next = 10_000 * run_id + 10 * round;
-                model.append(&store, next..next + 8, random).unwrap();
-                let to_delete: Vec<u64> = model
-                    .stored
-                    .keys()
-                    .copied()
-                    .filter(|_| random.below(12) == 0)
-                    .collect();
-                model.delete(&store, &to_delete).unwrap();
-                store.compact_step(1).unwrap();
-                store.save_checkpoints().unwrap();
-            }
-        };
-        write(&mut model, &mut random, 1);
-        let saved: Vec<(String, Vec<u8>)> = checkpoints(&disk)
-            .into_iter()
-            .map(|name| (name.clone(), read_file(&disk, &name)))
-            .collect();
-        remove_checkpoints(&disk);
-        write(&mut model, &mut random, 2);
-        remove_checkpoints(&disk);
-        for (name, bytes) in &saved {
-            disk.create(name, bytes.len() as u64)
-                .unwrap()
-                .write_at(0, &[bytes])
-                .unwrap();
-        }
-        let (store, report) = open(&disk.restart(), 3).unwrap();
-        checkpoints_used += report.checkpoints;
-        model.check(&store, &format!("seed {seed}"));
-    }
-    assert!(
-        checkpoints_used > 30,
-        "{checkpoints_used} checkpoints remained usable"
-    );
-}
-
-/// The last record that a checkpoint covers becomes corrupt. An older release, which ignores
-/// checkpoints, does not find that record and writes another one at its offset.
+/// The last record that a checkpoint covers becomes corrupt. A recovery that cannot read the
+/// checkpoint does not find that record, and another one is written at its offset.
 #[test]
 fn checkpoint_is_ignored_if_its_last_record_was_overwritten() {
     let disk = formatted_disk();

@@ -76,7 +76,6 @@ pub struct Cluster {
     /// The latest version of each profile.
     pub profiles: Vec<Profile>,
     /// The buckets of `tenants`, including empty ones.
-    #[serde(default)]
     pub buckets: Vec<Bucket>,
 }
 

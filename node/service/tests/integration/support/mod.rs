@@ -504,7 +504,6 @@ impl TestNode {
             incarnation: Incarnation([1; 16]),
             join: join.iter().map(|address| target(address)).collect(),
             binary_version: "test".to_owned(),
-            format_version: pacsvault_service::FORMAT_VERSION,
         };
         let starter = Arc::new(FakeStarter {
             replica: replica.clone(),
