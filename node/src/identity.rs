@@ -3,6 +3,9 @@
 //! # Invariants
 //!
 //! - The file is replaced atomically. After a crash it has either the old or the new content.
+//! - The file records the format of the whole data directory. A directory in another format is
+//!   refused before anything else in it is read or changed, so it is never mistaken for a corrupt
+//!   one.
 //! - Only one process at a time can lock the data directory.
 //! - The file is written only when its content changes, so a node can start on a full disk.
 //! - The file records the volume at each path, so the empty mount point of a recorded volume is
@@ -31,10 +34,18 @@ use pacsvault_ports::{
 };
 use pacsvault_runtime::files::FileLock;
 use pacsvault_service::{Membership, MembershipOrigin, Registry};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 const IDENTITY_FILE_NAME: &str = "identity.toml";
-const IDENTITY_FORMAT_VERSION: u32 = 2;
+/// The format of the data directory, which covers the identity file, the Raft log, the catalog and
+/// its history. See "Compatibility" in `CONTRIBUTING.md` for when to raise it.
+const DATA_DIRECTORY_FORMAT: u32 = 3;
+
+/// The part of the identity file that is the same in every format.
+#[derive(Deserialize)]
+struct FormatRecord {
+    format: u32,
+}
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -45,17 +56,14 @@ struct IdentityRecord {
     incarnation: String,
     node: Option<u64>,
     /// Whether this node initialized the cluster instead of joining it.
-    #[serde(default, rename = "founder")]
     initialized_cluster: bool,
     /// Whether the Raft log and the catalog were created. If so, Raft may depend on their contents.
-    #[serde(default, rename = "stores")]
     stores_created: bool,
     /// The addresses to which this node sent a join request that may have been accepted, although
     /// no response arrived.
-    #[serde(default, rename = "asked", skip_serializing_if = "BTreeSet::is_empty")]
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pending_joins: BTreeSet<String>,
     /// Maps each volume path to its volume ID.
-    #[serde(default)]
     volumes: BTreeMap<String, String>,
 }
 
@@ -86,8 +94,9 @@ impl IdentityFile {
     ///
     /// # Errors
     ///
-    /// Fails if the directory is locked, belongs to another node or cluster, or contains stores but
-    /// no identity file. Also fails if the file is corrupt or an I/O error occurs.
+    /// Fails if the directory is locked, has another format, belongs to another node or cluster, or
+    /// contains stores but no identity file. Also fails if the file is corrupt or an I/O error
+    /// occurs.
     pub fn open(
         dir: &Path,
         name: &NodeName,
@@ -101,6 +110,7 @@ impl IdentityFile {
             ))
         })?;
         let lock = lock(dir)?;
+        check_format(dir)?;
         // Remove any temporary file left by a crash. The lock guarantees that no other process is
         // writing it.
         let _ = fs::remove_file(temp_path_for(dir, IDENTITY_FILE_NAME));
@@ -119,7 +129,7 @@ impl IdentityFile {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 reject_orphaned_stores(dir)?;
                 IdentityRecord {
-                    format: IDENTITY_FORMAT_VERSION,
+                    format: DATA_DIRECTORY_FORMAT,
                     name: name.to_string(),
                     cluster: cluster.to_string(),
                     incarnation: new_incarnation.to_string(),
@@ -243,6 +253,26 @@ impl IdentityFile {
     }
 }
 
+/// Checks the format of the data directory, without locking or modifying it.
+///
+/// # Errors
+///
+/// Fails if the identity file names another format. A missing or corrupt file is left for
+/// [`IdentityFile::open`] to report, because a recovery command may be about to replace it.
+pub fn check_format(dir: &Path) -> Result<(), RequestError> {
+    match read_record(dir) {
+        Some(FormatRecord { format }) if format != DATA_DIRECTORY_FORMAT => {
+            Err(identity_error(format!(
+                "cannot use data directory {}: it has format {format}, but this build needs \
+                 format {DATA_DIRECTORY_FORMAT}; run the build of pacsvault that wrote it, or \
+                 create a new cluster with empty data directories and volumes",
+                dir.display()
+            )))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
 /// Returns true if `dir` contains neither an identity file nor a store.
 ///
 /// This check cannot distinguish a new directory from the empty mount point of an unmounted disk.
@@ -255,7 +285,7 @@ pub fn is_unused(dir: &Path) -> bool {
 /// Returns the volumes recorded in the identity file in `dir`, by path, without locking or
 /// modifying the directory. The result is empty if the file is missing or unreadable.
 pub fn recorded_volumes(dir: &Path) -> BTreeMap<PathBuf, VolumeId> {
-    let volumes = read_record(dir)
+    let volumes = read_record::<IdentityRecord>(dir)
         .map(|content| content.volumes)
         .unwrap_or_default();
     volumes
@@ -266,10 +296,10 @@ pub fn recorded_volumes(dir: &Path) -> BTreeMap<PathBuf, VolumeId> {
 
 /// Like [`recorded_volumes`], for the incarnation.
 pub fn recorded_incarnation(dir: &Path) -> Option<Incarnation> {
-    read_record(dir)?.incarnation.parse().ok()
+    read_record::<IdentityRecord>(dir)?.incarnation.parse().ok()
 }
 
-fn read_record(dir: &Path) -> Option<IdentityRecord> {
+fn read_record<T: DeserializeOwned>(dir: &Path) -> Option<T> {
     toml::from_str(&fs::read_to_string(dir.join(IDENTITY_FILE_NAME)).ok()?).ok()
 }
 
@@ -304,14 +334,6 @@ fn parse(
 ) -> Result<IdentityRecord, RequestError> {
     let content: IdentityRecord = toml::from_str(text)
         .map_err(|error| identity_error(format!("{} is corrupt: {error}", path.display())))?;
-    if content.format != IDENTITY_FORMAT_VERSION {
-        return Err(identity_error(format!(
-            "{} has format version {}, but this binary supports version \
-             {IDENTITY_FORMAT_VERSION}; use the release that wrote it",
-            path.display(),
-            content.format
-        )));
-    }
     if content.name != name.as_str() || content.cluster != cluster.to_string() {
         return Err(identity_error(format!(
             "{} belongs to node {} of cluster {}, not to node {name} of cluster {cluster}; check \
@@ -481,6 +503,30 @@ mod tests {
             .expect("the directory is rejected")
             .to_string();
         assert!(error.contains("belongs to node a1"), "{error}");
+    }
+
+    #[test]
+    fn directory_in_another_format_is_rejected_unchanged() {
+        for format in [DATA_DIRECTORY_FORMAT - 1, DATA_DIRECTORY_FORMAT + 1] {
+            let dir = tempfile::tempdir().expect("a temporary directory is created");
+            let content = format!("format = {format}\nkey_of_that_format = true\n");
+            let paths = ["identity.toml", "identity.toml.part"].map(|name| dir.path().join(name));
+            for path in &paths {
+                fs::write(path, &content).expect("the file is written");
+            }
+            let error = open(dir.path(), "a1")
+                .err()
+                .expect("the directory is rejected")
+                .to_string();
+            let expected = format!(
+                "{}: it has format {format}, but this build needs format {DATA_DIRECTORY_FORMAT}",
+                dir.path().display()
+            );
+            assert!(error.contains(&expected), "{error}");
+            for path in &paths {
+                assert_eq!(fs::read_to_string(path).expect("the file exists"), content);
+            }
+        }
     }
 
     #[test]

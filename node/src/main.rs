@@ -17,8 +17,8 @@ use pacsvault_node::{
     console, credentials,
     daemon::{self, ExitReason},
     disk_space::DiskSpaceMonitor,
-    ok_to_stop, quarantine, recover_catalog, recover_quorum, rewind, threads, volume_watcher,
-    volumes,
+    identity, ok_to_stop, quarantine, recover_catalog, recover_quorum, rewind, threads,
+    volume_watcher, volumes,
 };
 use pacsvault_ports::{
     peer::{ErrorCode, RequestError},
@@ -259,6 +259,11 @@ fn start(arguments: &Arguments, log_rate_limiter: log::LogRateLimiter) -> anyhow
     if arguments.check_config {
         println!("{}: settings are valid", arguments.config.display());
         return Ok(());
+    }
+    // This precedes every command that uses the data directory. `--ok-to-stop` does not use it, and
+    // may run after an upgrade has replaced the binary of the running node.
+    if !arguments.ok_to_stop {
+        identity::check_format(&config.data_dir)?;
     }
     if arguments.check {
         let credentials = credentials::load(&config)?;
