@@ -5,10 +5,7 @@
 //! Every task started through a `SimEnv` belongs to that environment's process, regardless of the
 //! calling task. After the process has been killed, its `SimEnv` starts no more tasks.
 
-use std::{
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use futures::channel::oneshot;
 use pacsvault_model::ids::WallMillis;
@@ -16,6 +13,7 @@ use pacsvault_ports::{
     BoxFuture,
     env::{Env, Job, MonoTime, SharedEnv},
 };
+use parking_lot::Mutex;
 
 use crate::exec::{ProcessId, Sim};
 
@@ -55,10 +53,7 @@ pub struct DiskStall {
 impl DiskStall {
     /// Starts or ends the stall. When it ends, the withheld jobs run in random order.
     pub fn set(&self, stalled: bool) {
-        let mut waiting_jobs = self
-            .waiting_jobs
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut waiting_jobs = self.waiting_jobs.lock();
         if stalled {
             waiting_jobs.get_or_insert_default();
         } else {
@@ -68,10 +63,7 @@ impl DiskStall {
 
     /// Returns a future that resolves when the stall ends, or `None` if the disk is not stalled.
     fn end(&self) -> Option<oneshot::Receiver<()>> {
-        let mut waiting_jobs = self
-            .waiting_jobs
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut waiting_jobs = self.waiting_jobs.lock();
         let senders = waiting_jobs.as_mut()?;
         let (sender, receiver) = oneshot::channel();
         senders.push(sender);

@@ -5,9 +5,10 @@
 
 use std::{
     io::{IsTerminal as _, Write as _},
-    sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
+
+use parking_lot::Mutex;
 
 const BAR_WIDTH: u64 = 24;
 
@@ -44,7 +45,7 @@ impl Progress {
     /// Records a finished run. If `message` is given, it is printed immediately above the progress
     /// line.
     pub fn record_run(&self, failed: bool, message: Option<&str>) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         state.done += 1;
         state.failed += u64::from(failed);
         let mut out = std::io::stderr().lock();
@@ -80,11 +81,7 @@ impl Progress {
 
     /// Terminates the progress line if the batch ended early.
     pub fn finish(&self) {
-        let done = self
-            .state
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .done;
+        let done = self.state.lock().done;
         if self.is_terminal && done < self.total {
             eprintln!();
         }

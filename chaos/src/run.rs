@@ -9,13 +9,14 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     process::Command,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
 
 use pacsvault_model::{catalog::command::GovernanceCommand, policy::Policy, wire::v1};
+use parking_lot::Mutex;
 
 use crate::{
     checks::{
@@ -264,7 +265,7 @@ pub fn run_many(
                     };
                     let report = run(scenario, false);
                     on_report(&report);
-                    let mut reports = reports.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut reports = reports.lock();
                     reports.push(report);
                     if reports.iter().filter(|report| !report.passed()).count() >= failures_max {
                         next.store(u64::MAX / 2, Ordering::Relaxed);
@@ -273,7 +274,7 @@ pub fn run_many(
             });
         }
     });
-    let mut reports = reports.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let mut reports = reports.into_inner();
     reports.sort_by_key(|report| report.seed);
     reports
 }

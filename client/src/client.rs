@@ -4,11 +4,7 @@
 //! to sign receipts coordinates writes, and such a client always has the keyring. An existing
 //! [`Client`] has valid credentials, but its cluster is not necessarily reachable.
 
-use std::{
-    ops::Deref,
-    sync::{Arc, RwLock},
-    time::Duration,
-};
+use std::{ops::Deref, sync::Arc, time::Duration};
 
 use pacsvault_coordinator::{Coordinator, Options, ReceiptSigner};
 use pacsvault_imaging::{
@@ -35,6 +31,7 @@ use pacsvault_ports::{
 use pacsvault_runtime::TokioEnv;
 use pacsvault_security::{Credentials, Role};
 use pacsvault_transport::{CertificateSigner, TonicPeer};
+use parking_lot::RwLock;
 
 use crate::{
     admin::ClusterAdmin,

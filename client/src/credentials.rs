@@ -5,7 +5,7 @@
 //! another identity or cluster.
 
 use std::{
-    sync::{Arc, PoisonError, RwLock, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -16,6 +16,7 @@ use pacsvault_ports::{
 use pacsvault_runtime::wall_now;
 use pacsvault_security::{Credentials, Error, credentials::CredentialPaths};
 use pacsvault_transport::{CertificateSigner, TonicPeer};
+use parking_lot::RwLock;
 
 use crate::config::Config;
 
@@ -46,19 +47,12 @@ pub struct CredentialStore {
 impl CredentialStore {
     /// Returns the current credentials.
     pub fn current(&self) -> Arc<Credentials> {
-        self.current
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.current.read().clone()
     }
 
     /// Returns a warning if the files on disk cannot replace the current credentials.
     pub fn reload_warning(&self) -> Option<Warning> {
-        let error = self
-            .reload_error
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()?;
+        let error = self.reload_error.read().clone()?;
         Some(Warning::new(
             ErrorCode::InvalidConfig,
             format!("the certificate files cannot be loaded: {error}"),
@@ -90,7 +84,7 @@ impl CredentialStore {
             .iter()
             .try_for_each(|signer| signer.reload(&loaded))?;
         self.peer.reload(loaded.clone());
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = loaded;
+        *self.current.write() = loaded;
         Ok(true)
     }
 }
@@ -104,10 +98,7 @@ pub async fn reload_periodically(store: Weak<CredentialStore>, env: SharedEnv) {
         let reload = move || {
             let result = store.reload();
             let error = result.as_ref().err().map(ToString::to_string);
-            *store
-                .reload_error
-                .write()
-                .unwrap_or_else(PoisonError::into_inner) = error;
+            *store.reload_error.write() = error;
             result
         };
         match blocking(env.as_ref(), reload).await {

@@ -9,7 +9,7 @@
 use std::{
     io,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -47,6 +47,7 @@ use pacsvault_transport::{
     status::error_from_status,
     thin::{Channel, ThinDownload},
 };
+use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::Instant};
 
 use crate::{
@@ -488,14 +489,7 @@ async fn upload<T, F: Future<Output = Result<T, RequestError>>>(
             _ => error,
         })?;
     progress(sent.size_bytes.load(Ordering::Relaxed));
-    let digest = Digest(
-        *sent
-            .hasher
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .finalize()
-            .as_bytes(),
-    );
+    let digest = Digest(*sent.hasher.lock().finalize().as_bytes());
     Ok((response, digest))
 }
 
@@ -562,10 +556,7 @@ fn request_stream(
                 Some(Ok(chunk)) => {
                     sent.size_bytes
                         .fetch_add(chunk.len() as u64, Ordering::Relaxed);
-                    sent.hasher
-                        .lock()
-                        .unwrap_or_else(PoisonError::into_inner)
-                        .update(&chunk);
+                    sent.hasher.lock().update(&chunk);
                     return Some((chunk, (chunks, sent, end_sender)));
                 }
                 Some(Err(error)) => SourceEnd::Failed(error),

@@ -7,11 +7,7 @@
 //!   another one.
 //! - The number of unknown callers is bounded, in total and for each network.
 
-use std::{
-    collections::BTreeMap,
-    net::IpAddr,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, net::IpAddr};
 
 use pacsvault_model::{
     config::ClusterConfig,
@@ -23,6 +19,7 @@ use pacsvault_ports::{
     peer::{ErrorCode, Warning},
 };
 use pacsvault_runtime::{log::PEERS_TARGET, wall_now};
+use parking_lot::{Mutex, MutexGuard};
 
 /// Opening an association. Its success does not show that the peer can do its work.
 pub(crate) const ASSOCIATION: &str = "association";
@@ -176,7 +173,7 @@ impl ActivityLog {
     }
 
     fn records(&self) -> MutexGuard<'_, BTreeMap<RemoteSystem, Record>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

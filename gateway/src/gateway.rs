@@ -4,7 +4,7 @@
 use std::{
     io,
     net::IpAddr,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -19,6 +19,7 @@ use pacsvault_model::config::{ClusterConfig, Peer};
 use pacsvault_model::{catalog::command::Attribute, ids::Tenant, limits::LIST_ROWS_MAX, wire::v1};
 use pacsvault_net::{budget, tls};
 use pacsvault_ports::peer::{Find, FindLevel, Freshness, RequestError, Warning};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::{
@@ -68,7 +69,7 @@ impl Gateway {
         let monitored_activity = activity.clone();
         let monitor = gateway::monitor(&client, host.instance(), move || {
             let mut warnings: Vec<Warning> = latest_warnings.borrow().clone();
-            let mut detector = overload.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut detector = overload.lock();
             warnings.extend(detector.observe(budget::exhaustion_count(), Instant::now()));
             warnings.extend(monitored_activity.warning());
             warnings

@@ -15,10 +15,7 @@
 //! - An instance is omitted only before any of it has been sent. A later failure aborts the
 //!   response, because a client could mistake a truncated instance for a complete one.
 
-use std::{
-    io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{io, sync::Arc};
 
 use bytes::Bytes;
 use futures::{
@@ -27,6 +24,7 @@ use futures::{
 };
 use pacsvault_model::{catalog::CommittedVersion, ids::Uid};
 use pacsvault_ports::peer::{ErrorCode, RequestError};
+use parking_lot::{Mutex, MutexGuard};
 
 /// The file name of the text from [`Omissions::report`].
 pub const REPORT_NAME: &str = "INCOMPLETE.txt";
@@ -99,7 +97,7 @@ impl Omissions {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

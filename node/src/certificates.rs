@@ -6,16 +6,14 @@
 //! A reload updates the TLS server, the TLS client and the signer together, or updates none of
 //! them.
 
-use std::{
-    sync::{Arc, PoisonError, RwLock},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use pacsvault_ports::peer::Warning;
 use pacsvault_runtime::wall_now;
 use pacsvault_security::{CertificateKind, Credentials, expiry, identity::key_digest};
 use pacsvault_service::Node;
 use pacsvault_transport::{CertificateSigner, ServerTls, TonicPeer};
+use parking_lot::RwLock;
 use tokio::signal::unix::Signal;
 
 use crate::{config::Config, credentials};
@@ -49,10 +47,7 @@ impl CertificateManager {
     }
 
     pub(crate) fn current(&self) -> Arc<Credentials> {
-        self.current
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.current.read().clone()
     }
 
     /// Returns warnings about certificates that have expired or will expire soon.
@@ -102,7 +97,7 @@ impl CertificateManager {
         self.signer.reload(&credentials)?;
         self.tls.reload(&credentials)?;
         self.peer.reload(credentials.clone());
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = credentials;
+        *self.current.write() = credentials;
         Ok(())
     }
 

@@ -23,7 +23,6 @@ use std::{
     fs::{self, File, TryLockError},
     io::Write,
     path::{Path, PathBuf},
-    sync::Mutex,
 };
 
 use anyhow::{Context, ensure};
@@ -34,6 +33,7 @@ use pacsvault_ports::{
 };
 use pacsvault_runtime::files::FileLock;
 use pacsvault_service::{Membership, MembershipOrigin, Registry};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 const IDENTITY_FILE_NAME: &str = "identity.toml";
@@ -173,10 +173,8 @@ impl IdentityFile {
             .context("cannot open the data directory (the node must be stopped)")
     }
 
-    fn content(&self) -> std::sync::MutexGuard<'_, IdentityRecord> {
-        self.content
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner)
+    fn content(&self) -> parking_lot::MutexGuard<'_, IdentityRecord> {
+        self.content.lock()
     }
 
     /// Returns the incarnation, which is chosen when the data directory is initialized and
@@ -234,10 +232,7 @@ impl IdentityFile {
     }
 
     fn write(&self) -> Result<(), RequestError> {
-        let mut persisted = self
-            .persisted
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut persisted = self.persisted.lock();
         let text = self.content().encode()?;
         if *persisted == text {
             return Ok(());

@@ -22,7 +22,7 @@
 use std::{
     net::SocketAddr,
     sync::{
-        Arc, PoisonError, RwLock,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -46,6 +46,7 @@ use pacsvault_runtime::wall_now;
 use pacsvault_service::Node;
 use pacsvault_transport::server::Counters;
 use pacsvault_transport::server::ServiceHealth;
+use parking_lot::RwLock;
 
 /// The size of the read buffer of a connection, which also limits the request headers.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
@@ -108,7 +109,7 @@ impl OpsServer {
             .route("/metrics", get(handle_metrics))
             .with_state(ops)
             .merge(console);
-        *self.routes.write().unwrap_or_else(PoisonError::into_inner) = routes;
+        *self.routes.write() = routes;
     }
 
     /// Serves requests until the process exits.
@@ -131,10 +132,7 @@ impl OpsServer {
                 request
                     .extensions_mut()
                     .insert(RemoteAddress(remote_address));
-                let router = routes
-                    .read()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .clone();
+                let router = routes.read().clone();
                 TowerToHyperService::new(router).call(request)
             });
             let connection = http1::Builder::new()

@@ -3,13 +3,10 @@
 //! Some libraries abort the process without explanation if they cannot create a thread, so the node
 //! checks the limit at startup.
 
-use std::{
-    num::NonZero,
-    sync::{Mutex, PoisonError},
-    thread,
-};
+use std::{num::NonZero, thread};
 
 use anyhow::Context;
+use parking_lot::Mutex;
 
 /// The number of threads needed in addition to one per CPU. They are used by the volumes and by
 /// RocksDB, which opens many files in parallel.
@@ -36,7 +33,7 @@ pub fn check_limit() -> anyhow::Result<()> {
     thread::scope(|scope| {
         // Each thread blocks on this lock until the closure returns, so all threads exist at the
         // same time.
-        let _gate_guard = gate.lock().unwrap_or_else(PoisonError::into_inner);
+        let _gate_guard = gate.lock();
         for count in 0..required {
             let wait = || drop(gate.lock());
             thread::Builder::new()

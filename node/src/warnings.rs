@@ -7,14 +7,11 @@
 //!   detected by counting the warnings of each code. All warnings of a code are logged when that
 //!   count increases, and the code is logged as cleared when the count reaches 0.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use pacsvault_ports::peer::Warning;
 use pacsvault_runtime::log::WARNINGS_TARGET;
+use parking_lot::Mutex;
 
 /// How often warnings are polled, independently of metric scrapes.
 pub const WARNING_POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -27,7 +24,7 @@ pub struct WarningReporter(Mutex<BTreeMap<String, usize>>);
 impl WarningReporter {
     /// Logs the changes since the previous call, and updates the warning gauge.
     pub fn report(&self, current: &[Warning]) {
-        let mut reported = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reported = self.0.lock();
         let mut by_code: BTreeMap<&str, Vec<&Warning>> = reported
             .keys()
             .map(|code| (code.as_str(), Vec::new()))

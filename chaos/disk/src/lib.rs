@@ -33,13 +33,10 @@ mod random;
 #[cfg(test)]
 mod tests;
 
-use std::{
-    collections::BTreeMap,
-    io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, io, sync::Arc};
 
 use pacsvault_ports::disk::{Disk, DiskFile, DiskSpace};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     faults::{DescriptorUse, Faults, WriteDestination},
@@ -183,10 +180,7 @@ impl SimDisk {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.shared
-            .state
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.shared.state.lock()
     }
 
     /// Simulates a power failure and returns the disk as it is found afterward.

@@ -5,11 +5,12 @@
 //! had an unknown outcome stays unresolved.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use pacsvault_model::layout::{NodeState, VolumeState};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::model::{Model, SessionId};
 use crate::cluster::Cluster;
@@ -61,7 +62,7 @@ impl Workload {
     }
 
     fn lock_state(&self) -> MutexGuard<'_, (Model, RunStats)> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Runs `action` on the model while holding its lock.
@@ -149,10 +150,7 @@ impl Workload {
 
     /// Allocates a session ID.
     pub(crate) fn next_session(&self) -> SessionId {
-        let mut next = self
-            .next_session
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut next = self.next_session.lock();
         *next += 1;
         *next
     }

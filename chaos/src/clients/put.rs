@@ -3,7 +3,7 @@
 //! Each attempt is recorded in the model before it is sent, and its receipt is checked as soon as
 //! it arrives.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use pacsvault_coordinator::{
@@ -12,6 +12,7 @@ use pacsvault_coordinator::{
 };
 use pacsvault_model::{catalog::StripeRecord, pack::is_member};
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
+use parking_lot::Mutex;
 
 use super::Client;
 use crate::{
@@ -118,17 +119,12 @@ impl Client {
                 let (attempt_index, result) = client
                     .attempt_put(key, content, strict, &mut attempt_rng)
                     .await;
-                attempt_indexes
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .push(attempt_index);
+                attempt_indexes.lock().push(attempt_index);
                 result
             }
         };
         let result = retry_write(env.as_ref(), &key_name(key), async || true, attempt).await;
-        let attempts = attempt_indexes
-            .into_inner()
-            .unwrap_or_else(PoisonError::into_inner);
+        let attempts = attempt_indexes.into_inner();
         if attempts.len() > 1 {
             workload.cluster.sim.hit("write with several attempts");
         }

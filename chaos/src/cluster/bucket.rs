@@ -9,7 +9,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::{Bound, Range},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
 use bytes::Bytes;
@@ -20,6 +20,7 @@ use pacsvault_model::{
 };
 use pacsvault_object_volume::{Failure, FailureKind, ObjectInfo, ObjectStore};
 use pacsvault_ports::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     exec::{ProcessId, Sim},
@@ -114,7 +115,7 @@ impl SimBucket {
     }
 
     fn state(&self) -> MutexGuard<'_, BucketState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Starts a fault for all later requests, or ends the current one.

@@ -5,7 +5,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -14,6 +14,7 @@ use pacsvault_ports::{
     BoxFuture,
     peer::{ErrorCode, Peer, Reply, Request, RequestError, Target},
 };
+use parking_lot::Mutex;
 
 use super::Cluster;
 use crate::{exec::Sim, scenario::PlantedBug};
@@ -95,10 +96,7 @@ impl Distortion {
     }
 
     fn repeat_stall_warning(&self, process: &mut v1::ProcessEvidence) {
-        let mut latest = self
-            .stall_warnings
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut latest = self.stall_warnings.lock();
         let current = process
             .warnings
             .iter()

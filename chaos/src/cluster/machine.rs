@@ -7,7 +7,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
 };
 
 use pacsvault_model::{
@@ -20,6 +20,7 @@ use pacsvault_service::{Membership, Node, Registry};
 use pacsvault_simdisk::kv as simkv;
 use pacsvault_simdisk::{DiskFaultEvent, OpKind, SilentWriteFault, SimDisk, kv::SimKvMedia};
 use pacsvault_volume::Volume;
+use parking_lot::Mutex;
 
 use super::{
     power_loss::PowerLossCountdown,
@@ -45,34 +46,20 @@ pub struct MemoryRegistry {
 
 impl Registry for MemoryRegistry {
     fn load(&self) -> Result<Option<Membership>, RequestError> {
-        Ok(self
-            .membership
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone())
+        Ok(self.membership.lock().clone())
     }
 
     fn save(&self, membership: &Membership) -> Result<(), RequestError> {
-        *self
-            .membership
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = Some(membership.clone());
+        *self.membership.lock() = Some(membership.clone());
         Ok(())
     }
 
     fn pending_joins(&self) -> Result<BTreeSet<String>, RequestError> {
-        Ok(self
-            .pending_joins
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone())
+        Ok(self.pending_joins.lock().clone())
     }
 
     fn save_pending_joins(&self, joins: &BTreeSet<String>) -> Result<(), RequestError> {
-        self.pending_joins
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone_from(joins);
+        self.pending_joins.lock().clone_from(joins);
         Ok(())
     }
 }

@@ -13,7 +13,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -33,6 +33,7 @@ use pacsvault_ports::peer::{
 };
 use pacsvault_service::Node;
 use pacsvault_simdisk::{OS_ERROR, SIMULATED, kv::INJECTED};
+use parking_lot::{Mutex, MutexGuard};
 
 use self::{
     bucket::SimBucket,
@@ -159,7 +160,7 @@ impl Cluster {
 
     /// Locks the list of machines. Do not keep the guard across an `await`.
     pub fn machines(&self) -> MutexGuard<'_, Vec<Machine>> {
-        self.machines.lock().unwrap_or_else(PoisonError::into_inner)
+        self.machines.lock()
     }
 
     pub fn id(&self) -> ClusterId {
@@ -168,39 +169,26 @@ impl Cluster {
 
     /// Returns the running clients.
     pub fn clients(&self) -> Vec<ActiveClient> {
-        self.clients
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .values()
-            .copied()
-            .collect()
+        self.clients.lock().values().copied().collect()
     }
 
     /// Registers a running client, so that faults can affect it.
     pub fn register_client(&self, client: ActiveClient) {
-        self.clients
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(client.host, client);
+        self.clients.lock().insert(client.host, client);
     }
 
     pub fn unregister_client(&self, host: HostId) {
-        self.clients
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(&host);
+        self.clients.lock().remove(&host);
     }
 
     /// Locks the record of the volumes that faults may have corrupted.
     pub fn corruption(&self) -> MutexGuard<'_, CorruptionTracker> {
-        self.corruption
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.corruption.lock()
     }
 
     /// Locks the damage ledger.
     pub fn damage(&self) -> MutexGuard<'_, damage::DamageLedger> {
-        self.damage.lock().unwrap_or_else(PoisonError::into_inner)
+        self.damage.lock()
     }
 
     /// Counts a volume as damaged if it lacked its shard when a staged write was confirmed.
@@ -250,10 +238,7 @@ impl Cluster {
 
     /// Records that the operator is about to request `profile` for `study`.
     pub fn record_profile_request(&self, study: &Uid, profile: &ProfileName) {
-        let mut requested = self
-            .requested_profiles
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut requested = self.requested_profiles.lock();
         requested
             .entry(study.clone())
             .or_default()
@@ -264,7 +249,6 @@ impl Cluster {
     pub fn requested_profiles(&self, study: &Uid) -> BTreeSet<ProfileName> {
         self.requested_profiles
             .lock()
-            .unwrap_or_else(PoisonError::into_inner)
             .get(study)
             .cloned()
             .unwrap_or_default()
@@ -282,11 +266,7 @@ impl Cluster {
 
     /// Returns the machine index and site of every volume, including removed volumes.
     pub fn volume_locations(&self) -> BTreeMap<VolumeId, (usize, usize)> {
-        let mut locations = self
-            .removed_volumes
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let mut locations = self.removed_volumes.lock().clone();
         for (index, machine) in self.machines().iter().enumerate() {
             locations.extend(
                 machine
@@ -301,10 +281,7 @@ impl Cluster {
     }
 
     fn record_volume_loss(&self, index: usize, site: usize, volume: VolumeId) {
-        self.removed_volumes
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(volume, (index, site));
+        self.removed_volumes.lock().insert(volume, (index, site));
         self.corruption().distrust(volume);
     }
 
@@ -636,11 +613,7 @@ impl Cluster {
                     sim.hit("node exited: injected store failure during startup");
                     std::panic::resume_unwind(Box::new(PowerLost));
                 }
-                let is_first_exit = cluster
-                    .reported_exits
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .insert(index);
+                let is_first_exit = cluster.reported_exits.lock().insert(index);
                 assert!(
                     !is_first_exit,
                     "machine {index}: the node exited unexpectedly: {error}"

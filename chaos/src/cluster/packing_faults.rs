@@ -1,11 +1,9 @@
 //! The state of the packing faults: the defects of faulty packs, and the listener for steps.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, OnceLock, PoisonError},
-};
+use std::{collections::BTreeMap, sync::OnceLock};
 
 use pacsvault_model::{catalog::CommitRecord, ids::WriteId, pack::PackManifest};
+use parking_lot::{Mutex, MutexGuard};
 
 /// A point in the switch-over from the originals to a pack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -72,7 +70,7 @@ pub struct PackingFaults {
 
 impl PackingFaults {
     pub(super) fn defects(&self) -> MutexGuard<'_, BTreeMap<WriteId, Option<PackDefect>>> {
-        self.defects.lock().unwrap_or_else(PoisonError::into_inner)
+        self.defects.lock()
     }
 
     /// Returns the defect of a pack, if a faulty packer has proposed it.

@@ -6,11 +6,9 @@
 //! - A machine that the liveness check has frozen (see `Supervisor::freeze`) stays powered off or
 //!   paused until all faults are healed.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{Cluster, StopMode};
 
@@ -43,13 +41,11 @@ impl Supervisor {
     }
 
     fn kept_down(&self) -> MutexGuard<'_, BTreeSet<usize>> {
-        self.kept_down
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.kept_down.lock()
     }
 
     fn frozen(&self) -> MutexGuard<'_, BTreeSet<usize>> {
-        self.frozen.lock().unwrap_or_else(PoisonError::into_inner)
+        self.frozen.lock()
     }
 
     /// Restarts exited nodes. This future never completes.

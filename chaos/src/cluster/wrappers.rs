@@ -6,11 +6,7 @@
 //! Unless a planted bug is enabled, the wrappers only observe operations and end the process at a
 //! power loss.
 
-use std::{
-    io,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{io, sync::Arc, time::Duration};
 
 use pacsvault_catalog::objects;
 use pacsvault_model::shard::{DurableShard, ShardId, build_headers};
@@ -27,6 +23,7 @@ use pacsvault_ports::{
 use pacsvault_service::Node;
 use pacsvault_simdisk::{FAILURE, OpKind, SimDisk};
 use pacsvault_volume::Volume;
+use parking_lot::Mutex;
 
 use super::{log_history::LogHistory, power_loss::PowerLossCountdown};
 use crate::{
@@ -62,7 +59,7 @@ struct DiskFailure {
 impl PoisonChecker {
     /// Panics if an operation of `kind` on the file `name` is not allowed in the current state.
     fn check_operation(&self, kind: OpKind, name: &str) {
-        let mut failure = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failure = self.0.lock();
         let Some(DiskFailure {
             operation,
             marker_created,
@@ -96,7 +93,7 @@ impl PoisonChecker {
             .err()
             .is_some_and(|error| error.to_string().contains(FAILURE))
         {
-            let mut failure = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut failure = self.0.lock();
             failure.get_or_insert_with(|| DiskFailure {
                 operation: format!("{kind:?} of {name:?}"),
                 marker_created: false,

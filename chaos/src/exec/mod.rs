@@ -18,12 +18,13 @@ use std::{
     collections::{BTreeMap, VecDeque},
     panic::{AssertUnwindSafe, catch_unwind},
     pin::pin,
-    sync::{Arc, MutexGuard},
+    sync::Arc,
     task::{Context, Poll, Waker},
     time::Duration,
 };
 
 use pacsvault_ports::BoxFuture;
+use parking_lot::MutexGuard;
 
 use self::state::{MAIN_TASK, ProcessState, SharedState, State, TaskSlot, TaskWaker};
 use crate::{rng::SimRng, trace::Event};

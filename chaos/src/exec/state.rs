@@ -8,11 +8,12 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::{Wake, Waker},
 };
 
 use pacsvault_ports::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     rng::{SimRng, splitmix},
@@ -112,7 +113,7 @@ impl SharedState {
     }
 
     pub fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -11,7 +11,7 @@
 use std::{
     collections::BTreeSet,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::Duration,
@@ -27,6 +27,7 @@ use pacsvault_model::{
     wire::Proposal,
 };
 use pacsvault_ports::peer::{ErrorCode, Reply, Request};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     cluster::{Cluster, StopMode, supervisor::Supervisor},
@@ -155,10 +156,7 @@ impl Operator {
                 draining: true,
             } = &command
             {
-                self.unconfirmed_drains
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .insert(*target);
+                self.unconfirmed_drains.lock().insert(*target);
             }
             self.sleep(RETRY_INTERVAL).await;
         }
@@ -418,11 +416,7 @@ impl Operator {
             .values()
             .filter(|volume| volume.draining && volume.state != VolumeState::Fenced);
         let nodes = nodes.map(|node| DrainTarget::Node(node.id));
-        let unconfirmed = self
-            .unconfirmed_drains
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let unconfirmed = self.unconfirmed_drains.lock().clone();
         let mut draining_targets =
             nodes.chain(volumes.map(|volume| DrainTarget::Volume(volume.id)));
         if let Some(target) = draining_targets.find(|target| unconfirmed.contains(target)) {
@@ -541,9 +535,7 @@ impl Operator {
     }
 
     fn unfencing(&self) -> MutexGuard<'_, BTreeSet<VolumeId>> {
-        self.unfencing
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.unfencing.lock()
     }
 
     /// Unfences a volume whose disk is intact, and waits until it is back in service.

@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Mutex, MutexGuard, PoisonError, Weak,
+        Weak,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -14,6 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use pacsvault_ports::peer::{Encoded, Reply, Request, RequestError};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::exec::{ProcessId, Sim};
 
@@ -49,7 +50,7 @@ pub(super) struct Bottlenecks(Mutex<BTreeMap<SitePair, Path>>);
 
 impl Bottlenecks {
     fn paths(&self) -> MutexGuard<'_, BTreeMap<SitePair, Path>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn set(&self, sites: SitePair, bottleneck: Option<Bottleneck>) {

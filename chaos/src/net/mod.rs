@@ -16,7 +16,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -34,6 +34,7 @@ use pacsvault_ports::{
     },
     trace_context::{Actor, TraceContext, current_actor},
 };
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     exec::{ProcessId, Sim},
@@ -181,7 +182,7 @@ impl Net {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Adds a machine without a running service. Its address is `name:7000`.

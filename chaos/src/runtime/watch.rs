@@ -10,13 +10,14 @@
 use std::{
     future::poll_fn,
     ops::Deref,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard},
+    sync::Arc,
     task::{Poll, Waker},
 };
 
 use openraft_rt::{
     OptionalSend, OptionalSync, RecvError, Watch, WatchReceiver, WatchSender, watch::SendError,
 };
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 
 /// The deterministic implementation of openraft's `Watch` trait.
 #[derive(Debug)]
@@ -38,16 +39,16 @@ struct Shared<T> {
 
 impl<T> Shared<T> {
     fn waiters(&self) -> MutexGuard<'_, Waiters> {
-        self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiters.lock()
     }
 
     fn read(&self) -> RwLockReadGuard<'_, (u64, T)> {
-        self.value.read().unwrap_or_else(PoisonError::into_inner)
+        self.value.read()
     }
 
     fn modify(&self, change: impl FnOnce(&mut T) -> bool) -> bool {
         let changed = {
-            let mut value = self.value.write().unwrap_or_else(PoisonError::into_inner);
+            let mut value = self.value.write();
             let changed = change(&mut value.1);
             value.0 += u64::from(changed);
             changed

@@ -392,7 +392,7 @@ pub async fn put(
         )
     };
     let workers: Vec<Writer> = (0..load.clients).map(writer).collect();
-    let workers = std::sync::Mutex::new(workers.into_iter().rev().collect::<Vec<_>>());
+    let workers = parking_lot::Mutex::new(workers.into_iter().rev().collect::<Vec<_>>());
     // A warm-up write opens the connections and fetches the layout before the measurement starts.
     let warm_up_counters = new_counters(1);
     Writer::new(
@@ -403,12 +403,7 @@ pub async fn put(
     )
     .execute()
     .await?;
-    let next_writer = |_| {
-        workers
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner)
-            .pop()
-    };
+    let next_writer = |_| workers.lock().pop();
     let measurement = run_workers(load.clients, Budget::from_load(load), |number| {
         next_writer(number)
             .unwrap_or_else(|| Writer::new(&objects, number, size_bytes, Arc::default()))

@@ -7,7 +7,7 @@
 //! - Every read is compared with the content that was acknowledged.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -16,6 +16,7 @@ use pacsvault_client::{Client, Source};
 use pacsvault_coordinator::{GetQuery, PutHeader};
 use pacsvault_model::ids::{ObjectKey, StudyItem, Uid};
 use pacsvault_ports::peer::{ErrorCode, RequestError};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 /// The results of the writes or of the reads.
@@ -183,10 +184,7 @@ async fn write_document(
     client
         .put(header, &Source::Bytes(content.clone()), &|_| {})
         .await?;
-    written
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .push((key, content));
+    written.lock().push((key, content));
     Ok(())
 }
 
@@ -199,7 +197,7 @@ async fn read_document(
     written: &WrittenDocuments,
 ) -> Result<bool, RequestError> {
     let document = {
-        let written = written.lock().unwrap_or_else(PoisonError::into_inner);
+        let written = written.lock();
         let document = if iteration.is_multiple_of(2) {
             written.first()
         } else {

@@ -5,7 +5,7 @@ use std::{
     collections::BTreeMap,
     path::Path,
     process::Output,
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::{SystemTime, UNIX_EPOCH},
 };
 
@@ -41,6 +41,7 @@ use pacsvault_ports::{
 use pacsvault_runtime::files::IfExists;
 use pacsvault_security::{Authority, Credentials, Role, pki};
 use pacsvault_transport::{Server, ServerTls};
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 
 /// A node that returns scripted responses and records the changes that it receives.
@@ -184,11 +185,7 @@ impl MockNode {
     }
 
     fn status(&self) -> NodeStatus {
-        let scrub_count = self
-            .scrub_requests
-            .lock()
-            .expect("the mutex is not poisoned")
-            .len() as u64;
+        let scrub_count = self.scrub_requests.lock().len() as u64;
         let volumes = self.layout.volumes.keys().map(|volume| VolumeStatus {
             path: String::new(),
             volume: *volume,
@@ -226,10 +223,7 @@ impl MockNode {
     }
 
     fn drain_plan(&self, target: DrainTarget) -> DrainPlan {
-        let mut stripes_to_move = self
-            .stripes_to_move
-            .lock()
-            .expect("the mutex is not poisoned");
+        let mut stripes_to_move = self.stripes_to_move.lock();
         let remaining = *stripes_to_move;
         *stripes_to_move = remaining.saturating_sub(1);
         DrainPlan {
@@ -247,10 +241,7 @@ impl MockNode {
     }
 
     fn health_report(&self) -> Result<HealthReport, RequestError> {
-        let mut results = self
-            .health_results
-            .lock()
-            .expect("the mutex is not poisoned");
+        let mut results = self.health_results.lock();
         let result = if results.len() > 1 {
             results.remove(0)
         } else {
@@ -264,27 +255,12 @@ impl MockNode {
 
     fn verify_shard(&self, requested_volume: VolumeId, shard: u8) -> ShardVerification {
         if shard == 1
-            && let Some(destination) = self
-                .move_destination
-                .lock()
-                .expect("the mutex is not poisoned")
-                .take()
+            && let Some(destination) = self.move_destination.lock().take()
         {
-            self.version
-                .lock()
-                .expect("the mutex is not poisoned")
-                .commit
-                .stripes[0]
-                .placement[1] = destination;
+            self.version.lock().commit.stripes[0].placement[1] = destination;
             return ShardVerification::Missing(7);
         }
-        let current_volume = self
-            .version
-            .lock()
-            .expect("the mutex is not poisoned")
-            .commit
-            .stripes[0]
-            .placement[usize::from(shard)];
+        let current_volume = self.version.lock().commit.stripes[0].placement[usize::from(shard)];
         match (
             current_volume == requested_volume,
             self.corrupt_shards.contains(&shard),
@@ -332,10 +308,7 @@ impl MockNode {
             }
             Request::DrainPlan(target) => Reply::DrainPlan(Box::new(self.drain_plan(target))),
             Request::StartScrub(volume) => {
-                self.scrub_requests
-                    .lock()
-                    .expect("the mutex is not poisoned")
-                    .push(volume);
+                self.scrub_requests.lock().push(volume);
                 Reply::StartScrub(Accepted)
             }
             Request::Propose(proposal) => {
@@ -346,29 +319,18 @@ impl MockNode {
                 let outcomes = vec![outcome; proposal.commands.len()];
                 self.proposed_commands
                     .lock()
-                    .expect("the mutex is not poisoned")
                     .extend(proposal.iter().cloned());
                 Reply::Propose(outcomes)
             }
             Request::List(_) => {
-                let versions = vec![
-                    self.version
-                        .lock()
-                        .expect("the mutex is not poisoned")
-                        .clone(),
-                ];
+                let versions = vec![self.version.lock().clone()];
                 Reply::List(Box::new(ListPage {
                     versions,
                     ..ListPage::default()
                 }))
             }
             Request::Lookup(_) => {
-                let version = Some(Box::new(
-                    self.version
-                        .lock()
-                        .expect("the mutex is not poisoned")
-                        .clone(),
-                ));
+                let version = Some(Box::new(self.version.lock().clone()));
                 Reply::Lookup(LookupResult {
                     committed: version,
                     applied: LogIndex(5),
@@ -483,13 +445,7 @@ impl TestCluster {
     }
 
     fn take_proposed(&self) -> Vec<Command> {
-        std::mem::take(
-            &mut *self
-                .node
-                .proposed_commands
-                .lock()
-                .expect("the mutex is not poisoned"),
-        )
+        std::mem::take(&mut *self.node.proposed_commands.lock())
     }
 }
 
@@ -810,14 +766,7 @@ async fn scrub_reports_results_for_the_selected_volumes() {
         (result.values.len(), &result.values[0]["verified"]),
         (1, &10.into())
     );
-    assert_eq!(
-        *cluster
-            .node
-            .scrub_requests
-            .lock()
-            .expect("the mutex is not poisoned"),
-        [Some(volume(2))]
-    );
+    assert_eq!(*cluster.node.scrub_requests.lock(), [Some(volume(2))]);
     let corrupt_cluster = TestCluster::start(|mock| mock.corrupt_shards = vec![0]).await;
     let corrupt_result = corrupt_cluster.run("storage scrub start --wait").await;
     assert_eq!(
@@ -827,14 +776,7 @@ async fn scrub_reports_results_for_the_selected_volumes() {
         ),
         (Some(1), Some("PV-SHARD-CORRUPT"))
     );
-    assert_eq!(
-        *corrupt_cluster
-            .node
-            .scrub_requests
-            .lock()
-            .expect("the mutex is not poisoned"),
-        [None]
-    );
+    assert_eq!(*corrupt_cluster.node.scrub_requests.lock(), [None]);
     let scrub_status = cluster.run("storage scrub status").await;
     assert_eq!(
         (scrub_status.exit_code, scrub_status.values.len()),

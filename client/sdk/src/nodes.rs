@@ -1,13 +1,10 @@
 //! The connections to the nodes, and the order in which they are tried.
 
-use std::{
-    io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{io, sync::Arc, time::Duration};
 
 use hyper_util::rt::TokioIo;
 use pacsvault_api::{ListNodesRequest, dicom_service_client::DicomServiceClient};
+use parking_lot::{Mutex, MutexGuard};
 use rustls_pki_types::ServerName;
 use tokio::{
     net::TcpStream,
@@ -179,6 +176,6 @@ impl Nodes {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }

@@ -5,7 +5,7 @@ use std::{
     collections::BTreeMap,
     path::Path,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicUsize, Ordering},
     },
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -38,6 +38,7 @@ use pacsvault_ports::{
 use pacsvault_runtime::TokioEnv;
 use pacsvault_security::{Authority, Credentials, Role, pki, tls::SERVER_NAME};
 use pacsvault_transport::{CertificateSigner, Server, ServerTls};
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 
 /// The log index at which every write is committed.
@@ -127,7 +128,7 @@ impl FakeCluster {
             relocations: BTreeMap::new(),
             details: None,
         };
-        *self.committed.lock().expect("the mutex is not poisoned") = Some(committed.clone());
+        *self.committed.lock() = Some(committed.clone());
         Outcome::Committed {
             version: Box::new(committed),
             created: true,
@@ -146,7 +147,6 @@ impl FakeCluster {
                 };
                 self.shards
                     .lock()
-                    .expect("the mutex is not poisoned")
                     .insert(put.header.id, (put.header, put.data));
                 Reply::PutShard(durable)
             }
@@ -164,8 +164,7 @@ impl FakeCluster {
                         "injected failure",
                     ));
                 }
-                let (header, data) =
-                    self.shards.lock().expect("the mutex is not poisoned")[&get.id].clone();
+                let (header, data) = self.shards.lock()[&get.id].clone();
                 Reply::GetShard(Box::new(ShardData {
                     header,
                     offset_bytes: 0,
@@ -180,15 +179,8 @@ impl FakeCluster {
                 Reply::Propose(proposal.iter().cloned().map(outcome).collect())
             }
             Request::Lookup(lookup) => {
-                self.served_lookups
-                    .lock()
-                    .expect("the mutex is not poisoned")
-                    .push(lookup.freshness);
-                let committed = self
-                    .committed
-                    .lock()
-                    .expect("the mutex is not poisoned")
-                    .clone();
+                self.served_lookups.lock().push(lookup.freshness);
+                let committed = self.committed.lock().clone();
                 Reply::Lookup(LookupResult {
                     committed: committed.map(Box::new),
                     applied: COMMIT_INDEX,
@@ -352,10 +344,7 @@ async fn lookup_reflects_own_write_through_node() {
     assert_eq!(found.version, output.receipt.version);
     // A lagging replica must wait or fail instead of returning the previous version.
     assert_eq!(
-        *cluster
-            .served_lookups
-            .lock()
-            .expect("the mutex is not poisoned"),
+        *cluster.served_lookups.lock(),
         [Freshness::AtLeast(COMMIT_INDEX)]
     );
 }

@@ -17,7 +17,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     pin::pin,
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::Duration,
 };
 
@@ -42,6 +42,7 @@ use pacsvault_ports::{
         extract_reply,
     },
 };
+use parking_lot::Mutex;
 
 use crate::{
     causes::describe_unreachable,
@@ -122,10 +123,8 @@ impl CatalogClient {
     }
 
     /// Locks the cached view of the cluster.
-    pub fn state(&self) -> std::sync::MutexGuard<'_, ClusterState> {
-        self.state
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner)
+    pub fn state(&self) -> parking_lot::MutexGuard<'_, ClusterState> {
+        self.state.lock()
     }
 
     /// Tries nodes until one responds, no leader is reachable, or the operation deadline expires.

@@ -6,7 +6,7 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{Arc, Mutex, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -31,6 +31,7 @@ use pacsvault_ports::{
     },
     task,
 };
+use parking_lot::Mutex;
 
 use crate::{
     catalog_client::CatalogClient,
@@ -328,10 +329,8 @@ impl Cluster {
     }
 
     /// Locks the cached cluster state.
-    pub fn state(&self) -> std::sync::MutexGuard<'_, ClusterState> {
-        self.state
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner)
+    pub fn state(&self) -> parking_lot::MutexGuard<'_, ClusterState> {
+        self.state.lock()
     }
 
     /// Returns the nodes that can coordinate on behalf of a client, best first. A node that

@@ -11,7 +11,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -25,6 +25,7 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, GetStatus, Peer, PeerExt, RequestError, Target},
     trace_context::TraceContext,
 };
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     causes::{NAMES_MAX, describe_unreachable},
@@ -138,7 +139,7 @@ impl LeaderWatch {
     }
 
     fn latest(&self) -> MutexGuard<'_, Option<Survey>> {
-        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
+        self.latest.lock()
     }
 
     fn recent_survey(&self) -> Option<Survey> {
@@ -223,7 +224,7 @@ impl LeaderWatch {
     }
 
     fn layout(&self) -> Option<Arc<Layout>> {
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.lock();
         state.layout.as_ref().map(|(layout, _)| layout.clone())
     }
 

@@ -33,7 +33,7 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     pin::pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::Poll,
     time::Duration,
 };
@@ -46,6 +46,7 @@ use pacsvault_ports::{
     links::Links,
     peer::{CALL_DURATION_MAX, Class, ErrorCode, RequestError},
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::read_share::{ReadShare, ReadShares};
@@ -135,7 +136,7 @@ impl<T> ParkedBuffers<T> {
     }
 
     fn slots(&self) -> MutexGuard<'_, Slots<T>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Parks `value`, which owns `kib` permits. From `evictable_at` on, it may be evicted when

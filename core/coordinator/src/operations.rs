@@ -12,7 +12,7 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -20,6 +20,7 @@ use pacsvault_ports::{
     env::SharedEnv,
     peer::{Class, ErrorCode, RequestError},
 };
+use parking_lot::{Mutex, MutexGuard};
 
 /// The period for which outcomes are kept. A step that takes longer than this is stuck.
 pub const OPERATION_WINDOW: Duration = Duration::from_secs(45);
@@ -197,9 +198,7 @@ impl OperationTracker {
     }
 
     fn history(&self, operation: Operation) -> MutexGuard<'_, History> {
-        self.histories[operation as usize]
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.histories[operation as usize].lock()
     }
 }
 

@@ -10,11 +10,12 @@
 use std::{
     collections::BTreeMap,
     net::IpAddr,
-    sync::{Arc, Mutex, PoisonError, Weak},
+    sync::{Arc, Weak},
 };
 
 use pacsvault_model::origin::Principal;
 use pacsvault_ports::{client_network::client_network, trace_context::Actor};
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,10 +54,7 @@ impl ReadShares {
             Some(principal) => Client::Certificate(principal.clone()),
             None => Client::Network(client_network(actor.client_endpoint.address?)),
         };
-        let mut by_client = self
-            .by_client
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut by_client = self.by_client.lock();
         let existing = by_client.get(&client).and_then(Weak::upgrade);
         let permits = existing.unwrap_or_else(|| {
             by_client.retain(|_, permits| permits.strong_count() > 0);

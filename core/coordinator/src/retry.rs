@@ -143,11 +143,12 @@ fn final_error(
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use std::{future::ready, sync::Mutex};
+    use std::future::ready;
 
     use futures::future::BoxFuture;
     use pacsvault_model::ids::WallMillis;
     use pacsvault_ports::env::{Job, MonoTime};
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -157,7 +158,7 @@ pub(crate) mod tests {
 
     impl Env for VirtualTimeEnv {
         fn now(&self) -> MonoTime {
-            MonoTime(*self.0.lock().expect("the lock is not poisoned"))
+            MonoTime(*self.0.lock())
         }
 
         fn wall(&self) -> WallMillis {
@@ -165,7 +166,7 @@ pub(crate) mod tests {
         }
 
         fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-            *self.0.lock().expect("the lock is not poisoned") += duration;
+            *self.0.lock() += duration;
             Box::pin(ready(()))
         }
 

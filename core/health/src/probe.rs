@@ -17,11 +17,7 @@
 //! - At most one probe of each kind is in flight for each target.
 //! - A result that is older than [`RESULT_INTERVALS_MAX`] intervals is not reported.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use pacsvault_coordinator::{Coordinator, Operation};
@@ -36,6 +32,7 @@ use pacsvault_ports::{
     links::{Direction, History, Links, PROBE_BYTES_MAX},
     peer::{Call, Class, ErrorCode, Freshness, Peer, PeerExt, RequestError, Target},
 };
+use parking_lot::{Mutex, MutexGuard};
 
 /// The time after which a probe has failed.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -406,7 +403,7 @@ impl Prober {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -17,7 +17,7 @@
 use std::{
     fmt,
     path::{Path, PathBuf},
-    sync::{Arc, PoisonError, RwLock, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -26,6 +26,7 @@ use pacsvault_ports::{
     env::{SharedEnv, blocking},
     peer::{Class, ErrorCode, RequestError, Warning},
 };
+use parking_lot::RwLock;
 
 use crate::{Error, Keyring, KeyringFile, signature::PublicKey};
 
@@ -182,7 +183,7 @@ impl Keys {
     /// Accepts only keyrings of the root key `key` from now on. The file alone cannot prove its
     /// authenticity, because an attacker who can edit it can also sign it with another key.
     pub fn pin(&self, key: PublicKey, now: WallMillis) {
-        let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.write();
         state.pinned_key = Some(key);
         let foreign = state
             .keyring
@@ -200,7 +201,7 @@ impl Keys {
     pub fn reload(&self, cluster: ClusterId, now: WallMillis) {
         let Some(path) = &self.path else { return };
         let loaded = load_keyring(path, cluster, self.coverage);
-        let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.write();
         let loaded = loaded.and_then(|keyring| match state.pinned_key {
             Some(key) if key != keyring.root_public_key => Err(Error::ForeignRootKey),
             _ => Ok(keyring),
@@ -248,7 +249,7 @@ impl Keys {
     ///
     /// Returns `PV-KEYS-UNAVAILABLE` if no keyring is cached.
     pub fn for_read(&self) -> Result<Arc<Keyring>, RequestError> {
-        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.read();
         state
             .keyring
             .clone()
@@ -261,7 +262,7 @@ impl Keys {
     ///
     /// Returns `PV-KEYS-UNAVAILABLE` if no keyring is cached, or if the last three reloads failed.
     pub fn for_write(&self) -> Result<Arc<Keyring>, RequestError> {
-        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.read();
         let within_tolerance = state
             .reload_failures
             .as_ref()
@@ -298,7 +299,7 @@ impl Keys {
 
     /// Returns the keyring problems that require action by an operator.
     pub fn warnings(&self) -> Vec<Warning> {
-        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.read();
         let mut warnings = Vec::new();
         if let Some(ReloadFailures {
             since,

@@ -12,7 +12,6 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError},
     time::Duration,
 };
 
@@ -24,6 +23,7 @@ use cryptoki::{
     types::AuthPin,
 };
 use pacsvault_runtime::http::{Body, Request};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -269,7 +269,7 @@ impl Provider {
 static LIBRARIES: Mutex<Vec<(PathBuf, Pkcs11)>> = Mutex::new(Vec::new());
 
 fn load_library(module: &Path) -> Result<Pkcs11, cryptoki::error::Error> {
-    let mut libraries = LIBRARIES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut libraries = LIBRARIES.lock();
     if let Some((_, library)) = libraries.iter().find(|(path, _)| path == module) {
         return Ok(library.clone());
     }

@@ -12,14 +12,10 @@
 //! - One address, or one IPv6 /64 network, cannot take the counters that other addresses need.
 //! - The counts that [`FailureCounter::take_due`] returns add up to the number of failures.
 
-use std::{
-    collections::BTreeMap,
-    net::IpAddr,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use pacsvault_model::wire::{InvalidField, v1};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::client_network::client_network;
 
@@ -263,7 +259,7 @@ impl FailureCounter {
     }
 
     fn lock(&self) -> MutexGuard<'_, Window> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Counts `count` occurrences of `failure`.

@@ -5,11 +5,9 @@
 //! the round trip and the transfer is added. Without it, a client that is limited by a link would
 //! appear to be almost idle.
 
-use std::{
-    ops::Range,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{ops::Range, time::Duration};
+
+use parking_lot::{Mutex, MutexGuard};
 
 const WINDOW: Duration = Duration::from_secs(2);
 /// The allowance for a round trip between sites. It also bounds the number of periods in a window.
@@ -59,7 +57,7 @@ impl ClientLoad {
     }
 
     fn requests(&self) -> MutexGuard<'_, Requests> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

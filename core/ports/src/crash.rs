@@ -31,10 +31,12 @@ use std::{
     io::Write,
     process::Command,
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+        Arc, OnceLock,
         atomic::{AtomicU8, AtomicU64, Ordering},
     },
 };
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// The environment variable that selects where the process aborts: `name`, or `name#N` for the Nth
 /// hit of that point.
@@ -124,7 +126,7 @@ fn parse_plan(text: &str) -> Option<AbortPlan> {
 }
 
 fn lock_hook() -> MutexGuard<'static, Option<Hook>> {
-    HOOK.lock().unwrap_or_else(PoisonError::into_inner)
+    HOOK.lock()
 }
 
 /// A guard that removes the hook when the guard is dropped.
@@ -229,11 +231,11 @@ mod tests {
     fn hook_runs_until_guard_is_dropped() {
         let reached = Arc::new(Mutex::new(Vec::new()));
         let recorder = reached.clone();
-        let guard = install_hook(move |name| recorder.lock().expect("no panic").push(name));
+        let guard = install_hook(move |name| recorder.lock().push(name));
         point("ports.trap");
         drop(guard);
         point("ports.trap");
-        let reached = reached.lock().expect("no panic");
+        let reached = reached.lock();
         assert_eq!(
             reached.iter().filter(|name| **name == "ports.trap").count(),
             1

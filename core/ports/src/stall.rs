@@ -13,11 +13,9 @@
 //! - A stall ends only after new probes have completed quickly.
 //! - No lock is held during I/O, so the state can be read while the disk is stalled.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     BoxFuture,
@@ -113,7 +111,7 @@ impl StallDetector {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

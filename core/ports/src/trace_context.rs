@@ -16,8 +16,10 @@
 
 use std::{
     cell::{Cell, RefCell},
-    sync::{Arc, OnceLock, PoisonError, RwLock},
+    sync::{Arc, OnceLock},
 };
+
+use parking_lot::RwLock;
 
 pub use pacsvault_model::origin::RequestId;
 
@@ -75,12 +77,9 @@ impl std::fmt::Debug for Actor {
 
 /// Returns the actor of the current context or, if it has none, the default actor of the process.
 pub fn current_actor() -> Option<Arc<Actor>> {
-    ACTOR.with_borrow(Clone::clone).or_else(|| {
-        PROCESS_ACTOR
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
-    })
+    ACTOR
+        .with_borrow(Clone::clone)
+        .or_else(|| PROCESS_ACTOR.read().clone())
 }
 
 /// Returns the connection on which this process received the current request. Unlike the actor, it
@@ -91,9 +90,7 @@ pub fn current_connection() -> Option<Endpoint> {
 
 /// Sets the default actor for all later requests of this process.
 pub fn set_process_actor(actor: Actor) {
-    *PROCESS_ACTOR
-        .write()
-        .unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(actor));
+    *PROCESS_ACTOR.write() = Some(Arc::new(actor));
 }
 
 /// Returns the request ID of the current context or, if it has none, the default ID of the process.

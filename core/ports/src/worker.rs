@@ -82,10 +82,9 @@ fn log_failure(worker: &str, error: &RequestError) {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
-
     use futures::FutureExt;
     use pacsvault_model::ids::WallMillis;
+    use parking_lot::Mutex;
 
     use super::*;
     use crate::{
@@ -106,7 +105,7 @@ mod tests {
             WallMillis(0)
         }
         fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-            self.0.lock().expect("no panic").push(duration.as_millis());
+            self.0.lock().push(duration.as_millis());
             Box::pin(async {})
         }
         fn spawn(&self, _task: BoxFuture<'static, ()>) {}
@@ -141,7 +140,7 @@ mod tests {
         let steps = vec![Some(Idle), None, None, None, Some(Busy), None];
         let running = run(&env, ScriptedWorker(steps.into_iter()));
         assert!(running.now_or_never().is_none());
-        let sleeps_ms = env.0.into_inner().expect("no panic");
+        let sleeps_ms = env.0.into_inner();
         assert_eq!(sleeps_ms, [600, 600, 1_200, 2_000, 600]);
     }
 }

@@ -15,10 +15,11 @@
 use std::{
     collections::HashMap,
     fmt::{Debug, Write},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tracing::{
     Event, Level, Metadata, Subscriber,
     callsite::Identifier,
@@ -109,10 +110,7 @@ impl LogRateLimiter {
         if EXEMPT_TARGETS.contains(&metadata.target()) || *metadata.level() > Level::INFO {
             return true;
         }
-        let mut call_sites = self
-            .call_sites
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut call_sites = self.call_sites.lock();
         let call_site = call_sites.entry(metadata.callsite()).or_default();
         call_site.lines += 1;
         if !call_site.is_suppressing && call_site.lines <= lines_per_minute(*metadata.level()) {
@@ -129,10 +127,7 @@ impl LogRateLimiter {
     fn summarize(&self) {
         let mut summaries = Vec::new();
         {
-            let mut call_sites = self
-                .call_sites
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut call_sites = self.call_sites.lock();
             for call_site in call_sites.values_mut() {
                 call_site.lines = 0;
                 if call_site.is_suppressing {
@@ -225,7 +220,7 @@ mod tests {
 
     impl io::Write for LogBuffer {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            self.0.lock().expect("no panic").extend_from_slice(bytes);
+            self.0.lock().extend_from_slice(bytes);
             Ok(bytes.len())
         }
 
@@ -246,7 +241,7 @@ mod tests {
             .with(layer)
             .with(limiter.clone());
         let take_lines = || {
-            let text = std::mem::take(&mut *lines.0.lock().expect("no panic"));
+            let text = std::mem::take(&mut *lines.0.lock());
             String::from_utf8(text)
                 .expect("the output is text")
                 .lines()

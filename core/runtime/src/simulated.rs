@@ -5,16 +5,14 @@
 //! machine cannot make a timeout expire. Declare the test with
 //! `#[tokio::test(start_paused = true)]`.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use pacsvault_model::ids::WallMillis;
 use pacsvault_ports::{
     BoxFuture,
     env::{Env, Job, MonoTime},
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{task::JoinSet, time::Instant};
 
 /// An [`Env`] whose monotonic clock and wall clock both follow Tokio's clock.
@@ -40,7 +38,7 @@ impl SimulatedEnv {
     }
 
     fn tasks(&self) -> MutexGuard<'_, JoinSet<()>> {
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tasks.lock()
     }
 }
 

@@ -14,7 +14,7 @@ use std::{
     collections::BTreeMap,
     net::IpAddr,
     sync::{
-        Arc, Mutex, PoisonError, RwLock,
+        Arc,
         atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
@@ -36,6 +36,7 @@ use pacsvault_ports::{
     },
 };
 use pacsvault_security::{Credentials, tls};
+use parking_lot::{Mutex, RwLock};
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
@@ -100,14 +101,8 @@ impl TonicPeer {
     /// Uses `credentials` for all future calls. Calls in progress finish on their existing
     /// connections.
     pub fn reload(&self, credentials: Arc<Credentials>) {
-        *self
-            .credentials
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = credentials;
-        self.targets
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clear();
+        *self.credentials.write() = credentials;
+        self.targets.lock().clear();
     }
 
     /// Returns a connection to `target` for `lane`.
@@ -116,18 +111,14 @@ impl TonicPeer {
     }
 
     fn connections(&self, target: &Target) -> Result<Arc<Connections>, RequestError> {
-        let mut targets = self.targets.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut targets = self.targets.lock();
         if let Some(connections) = targets.get(target) {
             return Ok(connections.clone());
         }
         if targets.len() >= limits::TARGETS_MAX {
             targets.clear();
         }
-        let credentials = self
-            .credentials
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let credentials = self.credentials.read().clone();
         let config = tls::client_config(&credentials, target.name.as_ref().map(NodeName::as_str))
             .map_err(|error| {
             RequestError::new(

@@ -8,12 +8,10 @@
 //!   remains free. A caller that announces large requests and never sends them, or that does not
 //!   read its responses, therefore leaves memory for the others.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use pacsvault_model::ids::Digest;
+use parking_lot::Mutex;
 
 /// One caller can use about three quarters of a lane, because all gateways may share one
 /// certificate.
@@ -38,10 +36,6 @@ struct State {
     held_kib: BTreeMap<Digest, usize>,
 }
 
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl LaneBudget {
     pub fn new(capacity_kib: usize) -> Self {
         Self(Arc::new(Mutex::new(State {
@@ -56,7 +50,7 @@ impl LaneBudget {
     }
 
     fn try_reserve_kib(&self, caller: Digest, kib: usize) -> Option<LanePermit> {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         if kib > 0 {
             let free_kib = state.free_kib.checked_sub(kib)?;
             let held_kib = state.held_kib.get(&caller).copied().unwrap_or(0);
@@ -87,7 +81,7 @@ impl CallSlots {
 
 impl Drop for LanePermit {
     fn drop(&mut self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.free_kib += self.kib;
         if let Some(held_kib) = state.held_kib.get_mut(&self.caller) {
             *held_kib -= self.kib;

@@ -23,7 +23,7 @@ use std::{
     net::{IpAddr, SocketAddr},
     pin::Pin,
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     task::{Context, Poll},
@@ -52,6 +52,7 @@ use pacsvault_security::{
     Expiry,
     tls::{SERVER_NAME, rejection_reason},
 };
+use parking_lot::{Mutex, MutexGuard};
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::{
     io::BufReader,
@@ -271,7 +272,7 @@ impl Link {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Connects in a background task, which updates the state even if every caller has stopped
@@ -306,11 +307,7 @@ impl Link {
         &self,
         resolved: Vec<SocketAddr>,
     ) -> Result<OpenConnection, RequestError> {
-        let last_address = || {
-            self.last_address
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-        };
+        let last_address = || self.last_address.lock();
         let addresses = order_addresses(resolved, self.source, *last_address());
         if addresses.is_empty()
             && let Some(source) = self.source

@@ -16,15 +16,10 @@
 //! - A connection without a backlog has no timer.
 
 use std::{
-    collections::BTreeMap,
-    net::IpAddr,
-    os::fd::AsRawFd,
-    pin::Pin,
-    sync::{Mutex, PoisonError},
-    task::Context,
-    time::Duration,
+    collections::BTreeMap, net::IpAddr, os::fd::AsRawFd, pin::Pin, task::Context, time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::{
     net::TcpStream,
     time::{Instant, Sleep, sleep},
@@ -204,7 +199,7 @@ fn queue_delay(socket: &TcpStream, info: &libc::tcp_info) -> Duration {
     };
     let shortest = Duration::from_micros(info.tcpi_min_rtt.into());
     let now = Instant::now();
-    let mut base_delays = BASE_DELAYS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut base_delays = BASE_DELAYS.lock();
     if base_delays.len() >= limits::TARGETS_MAX {
         base_delays.clear();
     }

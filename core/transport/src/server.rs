@@ -20,7 +20,7 @@ use std::{
     io,
     net::{IpAddr, SocketAddr},
     sync::{
-        Arc, Mutex, PoisonError, RwLock,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
@@ -41,6 +41,7 @@ use pacsvault_ports::{
 };
 use pacsvault_proto::{DESCRIPTORS, internal::v1::archive_server::ArchiveServer};
 use pacsvault_security::{Credentials, Role, TrustStore, enrollment::ALPN, tls};
+use parking_lot::{Mutex, RwLock};
 use rustls::{ServerConfig, pki_types::CertificateDer};
 use tokio::{
     io::BufReader,
@@ -111,16 +112,13 @@ impl ServerTls {
     /// remain in use.
     pub fn reload(&self, credentials: &Credentials) -> Result<(), Error> {
         let config = tls::server_config(credentials)?;
-        *self.config.write().unwrap_or_else(PoisonError::into_inner) = config;
+        *self.config.write() = config;
         self.trust.send_replace(credentials.trust().clone());
         Ok(())
     }
 
     fn config(&self) -> Arc<ServerConfig> {
-        self.config
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.config.read().clone()
     }
 }
 
@@ -450,7 +448,7 @@ impl ActiveConnections {
     /// single gateway can therefore use at most half of the slots that are available to its role,
     /// and later peers still find free ones.
     fn try_acquire(&self, role: Role, key: Digest, slots_max: usize) -> Option<ConnectionSlot> {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         let peer_count = open.get(&key).copied().unwrap_or_default();
         let slots_max = match role {
             Role::Node => slots_max,
@@ -474,7 +472,7 @@ impl ConnectionSlot {
     /// Returns whether the key is revoked and has more than [`limits::REVOKED_CONNECTIONS_MAX`]
     /// connections, including this one.
     fn exceeds_revoked_limit(&self, peer: &Caller, service: &dyn Service) -> bool {
-        let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let open = self.open.lock();
         let peer_count = open.get(&self.key).copied().unwrap_or_default();
         drop(open);
         peer_count > limits::REVOKED_CONNECTIONS_MAX && peer.is_revoked(service)
@@ -483,7 +481,7 @@ impl ConnectionSlot {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         if let Some(peer_count) = open.get_mut(&self.key) {
             *peer_count -= 1;
             if *peer_count == 0 {

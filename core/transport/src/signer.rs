@@ -1,9 +1,10 @@
 //! Implements the coordinator's [`ReceiptSigner`] with the private key of a certificate.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use pacsvault_coordinator::ReceiptSigner;
 use pacsvault_security::{Credentials, Error, Signer};
+use parking_lot::RwLock;
 
 /// Signs receipts with the key of this process's certificate. The key can be replaced at run time.
 pub struct CertificateSigner(RwLock<Arc<Signer>>);
@@ -25,16 +26,13 @@ impl CertificateSigner {
     /// Fails like [`CertificateSigner::new`]. The previous key then remains in use.
     pub fn reload(&self, credentials: &Credentials) -> Result<(), Error> {
         let next = Arc::new(Signer::new(credentials)?);
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = next;
+        *self.0.write() = next;
         Ok(())
     }
 
     /// Returns the current signer.
     pub fn signer(&self) -> Arc<Signer> {
-        self.0
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.0.read().clone()
     }
 }
 

@@ -10,7 +10,7 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     time::{Duration, Instant},
 };
 
@@ -23,6 +23,7 @@ use pacsvault_model::{
     wire::v1,
 };
 use pacsvault_net::limiter::AdmissionHandle;
+use parking_lot::Mutex;
 use s3s::{
     S3Error, S3ErrorCode, S3Request, S3Result,
     access::{S3Access, S3AccessContext},
@@ -72,7 +73,7 @@ impl AccessKeyCache {
 
     /// Returns the subject of an access key that was found recently.
     pub fn cached_subject(&self, id: &str) -> Option<String> {
-        let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let entries = self.entries.lock();
         let credential = entries.get(id)?;
         Some(access_key_subject(&credential.access_key))
     }
@@ -87,7 +88,7 @@ impl AccessKeyCache {
                 "the access key ID is longer than {ACCESS_KEY_ID_BYTES_MAX} bytes"
             ));
         }
-        let lock_entries = || self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock_entries = || self.entries.lock();
         let is_fresh = |entry: &Arc<Credential>| entry.fetched_at.elapsed() < CACHE_TTL;
         if let Some(fresh) = lock_entries().get(id).filter(|entry| is_fresh(entry)) {
             return Ok(fresh.clone());

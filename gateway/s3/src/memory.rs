@@ -8,7 +8,7 @@
 use std::{
     pin::Pin,
     sync::{
-        Arc, Mutex, OnceLock, PoisonError,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     task::{Context, Poll, ready},
@@ -24,6 +24,7 @@ use hyper::body::{Frame, SizeHint};
 use pacsvault_imaging::upload::CHUNK_OVERHEAD_BYTES;
 use pacsvault_net::budget::{self, Exhausted, Reservation};
 use pacsvault_ports::peer::RequestError;
+use parking_lot::Mutex;
 use s3s::{S3Error, S3Result};
 
 use crate::error::IntoS3Result;
@@ -49,7 +50,7 @@ impl BodyState {
     /// request, if it has one.
     pub fn begin_streaming(&self) -> Vec<Bytes> {
         self.is_streamed.store(true, Ordering::Relaxed);
-        std::mem::take(&mut *self.document.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.document.lock())
     }
 
     /// Returns the error if the body did not fit in the budget.
@@ -133,11 +134,7 @@ impl HttpBody for ChargedBody {
                     Ok((chunk, memory)) => {
                         self.memory = Some(memory);
                         if !self.is_form {
-                            self.state
-                                .document
-                                .lock()
-                                .unwrap_or_else(PoisonError::into_inner)
-                                .push(chunk.clone());
+                            self.state.document.lock().push(chunk.clone());
                         }
                         Ok(Frame::data(chunk))
                     }

@@ -11,7 +11,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError, Weak},
+    sync::{Arc, Weak},
 };
 
 use futures::{StreamExt, TryStreamExt, stream};
@@ -28,6 +28,7 @@ use pacsvault_model::{
 };
 use pacsvault_net::budget;
 use pacsvault_ports::trace_context::TraceContext;
+use parking_lot::Mutex;
 use s3s::{
     S3Error, S3ErrorCode, S3Result,
     crypto::{Checksum as _, Md5},
@@ -109,7 +110,7 @@ fn is_composite(algorithm: Option<Algorithm>, kind: Option<&dto::ChecksumType>) 
 fn completion_lock(upload_id: &str) -> Arc<tokio::sync::Mutex<()>> {
     static LOCKS: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>> =
         Mutex::new(BTreeMap::new());
-    let mut locks = LOCKS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut locks = LOCKS.lock();
     locks.retain(|_, lock| lock.strong_count() > 0);
     let lock = locks
         .get(upload_id)

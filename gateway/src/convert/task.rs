@@ -3,10 +3,7 @@
 //! The caller's future is not polled while its peer is not reading. Without a separate task, a
 //! stalled peer could therefore keep the decoder process and its memory indefinitely.
 
-use std::{
-    io,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{io, sync::Arc};
 
 use bytes::Bytes;
 use futures::{
@@ -16,6 +13,7 @@ use futures::{
 use pacsvault_dicom::tags;
 use pacsvault_model::catalog::command::Attribute;
 use pacsvault_net::budget::{self, Reservation};
+use parking_lot::Mutex;
 use tokio::{sync::mpsc, task::JoinSet};
 
 use super::{
@@ -131,7 +129,7 @@ async fn convert(
     let reservation = budget::reserve(job.total_bytes().max(reserved_bytes_min));
     let is_large = job.total_bytes() > reserved_bytes_min;
     let reservation = TURNS.reserve(is_large, reservation).await?;
-    let lock_memory = || memory.lock().unwrap_or_else(PoisonError::into_inner);
+    let lock_memory = || memory.lock();
     *lock_memory() = reservation;
 
     let input = stream::iter([Ok(prepended), Ok(head.into()), Ok(rest_of_chunk)]).chain(chunks);

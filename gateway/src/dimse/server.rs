@@ -13,7 +13,7 @@
 use std::{
     collections::{BTreeSet, HashMap},
     io,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -49,6 +49,7 @@ use pacsvault_ports::{
     auth_failures::Interface,
     trace_context::{Actor, TraceContext},
 };
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -587,7 +588,7 @@ impl Session {
     /// association open for months.
     fn services(&self) -> io::Result<Arc<Services>> {
         let config = self.gateway.config();
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.lock();
         if !Arc::ptr_eq(&current.0, &config) {
             let attempt = attempt(&self.gateway, &config, &self.connection, &self.titles);
             let peer = attempt

@@ -21,7 +21,7 @@ mod scan;
 
 use std::{
     collections::{BTreeMap, HashMap},
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Weak},
     time::Instant,
 };
 
@@ -31,6 +31,7 @@ use pacsvault_client::{Client, Receipt, excerpts::Piece};
 use pacsvault_model::{catalog::CommittedVersion, ids::WriteId, pack::is_member};
 use pacsvault_net::budget::{self, Exhausted, Reservation};
 use pacsvault_ports::peer::{ErrorCode, RequestError};
+use parking_lot::Mutex;
 
 pub(crate) use self::entry::METADATA_VERSION;
 pub use self::entry::{BuildError, Document, Entry, EntryBuilder, EntryData};
@@ -68,12 +69,12 @@ impl InstanceIndex {
     /// Adds the entry of an instance that has just been stored.
     pub fn add(&self, receipt: &Receipt, entry: &Entry) {
         let key = CacheKey::new(&receipt.key, receipt.version, receipt.digest);
-        lock(&self.cache).insert(key, entry.data(), Instant::now());
+        self.cache.lock().insert(key, entry.data(), Instant::now());
     }
 
     /// Removes the entries that have not been used recently. Call this regularly.
     pub fn expire(&self) {
-        lock(&self.cache).expire(Instant::now());
+        self.cache.lock().expire(Instant::now());
     }
 
     /// Returns `instances` with their entries, in the same order. An instance that is not valid
@@ -148,7 +149,7 @@ impl InstanceIndex {
             return Arc::default();
         };
         let peer = budget::current_peer().name().to_owned();
-        let mut scans = lock(&self.frame_scans);
+        let mut scans = self.frame_scans.lock();
         scans.retain(|_, scan_lock| scan_lock.strong_count() > 0);
         let slot = scans.entry((peer, key)).or_default();
         let scan_lock = slot.upgrade().unwrap_or_default();
@@ -201,7 +202,7 @@ impl InstanceIndex {
     fn find(&self, instances: &[CommittedVersion]) -> (Vec<Option<Arc<EntryData>>>, u64) {
         let find_one = |version: &CommittedVersion| {
             let key = CacheKey::of(version)?;
-            lock(&self.cache).get(key, Instant::now())
+            self.cache.lock().get(key, Instant::now())
         };
         let found: Vec<_> = instances.iter().map(find_one).collect();
         let found_bytes = found.iter().flatten().map(|data| data.memory_bytes()).sum();
@@ -240,7 +241,7 @@ impl InstanceIndex {
     ) -> EntryResult {
         let entry = Box::pin(scan::build_entry(&self.client, version, scope, pieces)).await?;
         if let Some(key) = CacheKey::of(version) {
-            lock(&self.cache).insert(key, entry.data(), Instant::now());
+            self.cache.lock().insert(key, entry.data(), Instant::now());
         }
         Ok(entry)
     }
@@ -248,8 +249,4 @@ impl InstanceIndex {
 
 fn is_permanent(error: &RequestError) -> bool {
     error.code == ErrorCode::InvalidArgument || error.code.is_unreadable()
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -18,7 +18,7 @@ mod prediction;
 
 use std::{
     collections::{BTreeSet, VecDeque},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -37,6 +37,7 @@ use pacsvault_ports::{
     peer::{Freshness, ListScope, RequestError},
     trace_context::{Actor, TraceContext, current_actor},
 };
+use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
 use self::prediction::{Predictor, RADIUS};
@@ -132,7 +133,9 @@ impl Viewers {
         let Some(id) = SessionId::of(key) else {
             return Ok(None);
         };
-        let leased_index = lock(&self.sessions)
+        let leased_index = self
+            .sessions
+            .lock()
             .iter()
             .find(|session| session.id == id)
             .and_then(|session| session.leased_index(key));
@@ -164,11 +167,13 @@ impl Viewers {
     /// Drops the unused sessions with their files. Call this regularly.
     pub fn expire(&self) {
         let is_recent = |time: Instant| time.elapsed() < IDLE_TIME_MAX;
-        lock(&self.sessions).retain(|session| lock(&session.state).used_at.is_none_or(is_recent));
+        self.sessions
+            .lock()
+            .retain(|session| session.state.lock().used_at.is_none_or(is_recent));
     }
 
     fn find_or_start(&self, client: &Client, id: SessionId) -> Option<Arc<Session>> {
-        let mut sessions = lock(&self.sessions);
+        let mut sessions = self.sessions.lock();
         if let Some(session) = sessions.iter().find(|session| session.id == id) {
             return Some(session.clone());
         }
@@ -201,7 +206,7 @@ impl SessionId {
 impl Session {
     /// Returns the log index of the lease, if it is valid and does not hide `key`.
     fn leased_index(&self, key: &ObjectKey) -> Option<LogIndex> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let lease = state.lease.as_ref()?;
         // A view has no index if the study has versions in the trash.
         let is_valid = lease.index > LogIndex(0) && lease.requested_at.elapsed() < LEASE_DURATION;
@@ -211,7 +216,7 @@ impl Session {
     /// Records an authorized request, starts the work that prepares the next ones, and returns the
     /// read of `version` if there is one.
     fn advance(self: Arc<Self>, version: &CommittedVersion) -> Option<PendingFile> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let is_repeated = state.used_at.replace(Instant::now()).is_some();
         let lease = state.lease.as_ref();
         let is_due = lease.is_none_or(|lease| lease.requested_at.elapsed() >= RENEWAL_AGE);
@@ -244,7 +249,7 @@ impl Session {
             Intent::Inspect,
         )
         .await;
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.is_renewing = false;
         state.lease = view.ok().and_then(|(view, index)| {
             Some(Lease {
@@ -260,7 +265,7 @@ impl Session {
     async fn list_series(self: Arc<Self>) {
         let scope = ListScope::Series(self.id.study.clone(), self.id.series.clone());
         let listed = listing::recent_instances(&self.client, &self.id.tenant, scope).await;
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let series = listed
             .ok()
             .and_then(|versions| Series::new(versions, &state.early_requests));
@@ -390,8 +395,4 @@ fn spawn<T: Send + 'static>(
 ) -> JoinHandle<T> {
     let trace = TraceContext::default().with_actor(current_actor().as_deref().cloned());
     tokio::spawn(account.scope(trace.attach(task)))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -22,7 +22,7 @@ use std::{
     collections::HashMap,
     io,
     sync::{
-        Arc, Mutex, OnceLock, PoisonError,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU16, Ordering},
     },
     time::Duration,
@@ -39,6 +39,7 @@ use pacsvault_dicom::{
 };
 use pacsvault_net::budget::{self, Account, Reservation};
 use pacsvault_ports::BoxFuture;
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
     sync::{Semaphore, mpsc},
@@ -204,7 +205,6 @@ impl Drop for Responses<'_> {
         self.association
             .pending_responses
             .lock()
-            .unwrap_or_else(PoisonError::into_inner)
             .remove(&self.message_id);
     }
 }
@@ -497,10 +497,7 @@ impl Association {
     ) -> io::Result<Responses<'_>> {
         let message_id = self.next_message_id.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = mpsc::channel(RESPONSE_CHANNEL_CAPACITY);
-        self.pending_responses
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(message_id, sender);
+        self.pending_responses.lock().insert(message_id, sender);
         let responses = Responses {
             association: self,
             context_id,
@@ -522,10 +519,7 @@ impl Association {
         message_id: u16,
         response: &Command,
     ) -> Option<mpsc::Sender<DimseResponse>> {
-        let mut senders = self
-            .pending_responses
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut senders = self.pending_responses.lock();
         if response.is_pending() {
             senders.get(&message_id).cloned()
         } else {
@@ -571,10 +565,7 @@ impl Association {
             .read_loop(reader, service, window, timeouts, stop)
             .await;
         self.closed.store(true, Ordering::Relaxed);
-        self.pending_responses
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clear();
+        self.pending_responses.lock().clear();
         match &result {
             Ok(bytes) => self.close(bytes).await,
             Err(_) => self.close(&pdu::abort()).await,
@@ -710,12 +701,7 @@ impl Association {
         command: Command,
     ) -> io::Result<Option<mpsc::Sender<DataChunk>>> {
         if let Some(message_id) = command.cancel_target() {
-            if let Some(cancelled) = self
-                .cancel_flags
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .get(&message_id)
-            {
+            if let Some(cancelled) = self.cancel_flags.lock().get(&message_id) {
                 cancelled.store(true, Ordering::Relaxed);
             }
             return Ok(None);
@@ -748,7 +734,6 @@ impl Association {
         let message_id = command.message_id();
         self.cancel_flags
             .lock()
-            .unwrap_or_else(PoisonError::into_inner)
             .insert(message_id, cancelled.clone());
         let association = self.clone();
         let service = service.clone();
@@ -762,11 +747,7 @@ impl Association {
                 failure: Arc::default(),
             };
             let result = account.scope(service.serve(request)).await;
-            association
-                .cancel_flags
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .remove(&message_id);
+            association.cancel_flags.lock().remove(&message_id);
             drop(permit);
             result
         });

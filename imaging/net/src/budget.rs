@@ -23,7 +23,7 @@
 use std::{
     io,
     sync::{
-        Arc, Mutex, OnceLock, PoisonError,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -34,6 +34,7 @@ use pacsvault_ports::{
     file_stream::MemoryLimit,
     peer::{Class, ErrorCode, RequestError},
 };
+use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use crate::fair::{Grant, Owner, Pool, Shares};
@@ -392,10 +393,7 @@ impl Reservation {
     /// Outside a request, releases it.
     pub fn keep_for_request(self) {
         if let Some(grants) = current_peer().request_grants {
-            grants
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .push(self.0);
+            grants.lock().push(self.0);
         }
     }
 }

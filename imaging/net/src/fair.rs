@@ -19,13 +19,10 @@
 //! - Released units go to the waiters in order of arrival. A waiter that its share does not allow
 //!   to proceed does not delay the waiters behind it.
 
-use std::{
-    collections::HashMap,
-    net::IpAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::HashMap, net::IpAddr, sync::Arc};
 
 use pacsvault_ports::client_network::client_network;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 /// The party that is charged for a resource.
@@ -163,7 +160,7 @@ impl Pool {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub fn shares(&self) -> Shares {

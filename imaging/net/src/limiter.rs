@@ -12,10 +12,11 @@
 use std::{
     collections::{BTreeMap, HashMap},
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::oneshot,
@@ -67,10 +68,6 @@ pub struct AdmissionHandle {
     slot: Arc<OnceLock<Grant>>,
 }
 
-fn lock(pending: &Mutex<PendingByAddress>) -> MutexGuard<'_, PendingByAddress> {
-    pending.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl PreAuthLimiter {
     pub fn new(listener: TcpListener) -> Self {
         Self {
@@ -97,7 +94,7 @@ impl PreAuthLimiter {
         #[cfg(target_os = "linux")]
         let _ = rustix::net::sockopt::set_tcp_user_timeout(&stream, SEND_TIMEOUT_MS);
         let owner = Owner::address(remote_addr.ip());
-        let mut pending = lock(&self.pending);
+        let mut pending = self.pending.lock();
         pending.retain(|_, connections| {
             connections.retain(|_, sender| !sender.is_closed());
             !connections.is_empty()
@@ -135,7 +132,7 @@ impl AdmissionHandle {
     /// Counts the connection against `address`, which a trusted proxy has reported as its client.
     /// Otherwise, one client of the proxy could evict the connections of all others.
     pub fn reassign(&mut self, address: IpAddr) {
-        let mut pending = lock(&self.pending);
+        let mut pending = self.pending.lock();
         let sender = pending
             .get_mut(&self.owner)
             .and_then(|connections| connections.remove(&self.connection_id));
@@ -156,7 +153,9 @@ impl AdmissionHandle {
             return;
         };
         self.slot.get_or_init(|| slot);
-        if let Some(sender) = lock(&self.pending)
+        if let Some(sender) = self
+            .pending
+            .lock()
             .get_mut(&self.owner)
             .and_then(|connections| connections.remove(&self.connection_id))
         {

@@ -3,18 +3,18 @@
 use std::{
     io,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex},
+    sync::Arc,
 };
 
 use futures::{StreamExt, TryStreamExt};
 use pacsvault_ports::file_stream::FileStream;
 use pacsvault_ports::trace_context::{Actor, TraceContext, current_actor};
+use parking_lot::Mutex;
 
 use crate::{
     dimse::{DimseArchive, DimseSender},
     error::RemoteError,
     file::{Format, PeekedFile, Stored},
-    lock,
     query::{Matches, Query, Scope, is_uid},
     retrieval::{InstanceSink, RetrieveSummary, Selection},
     settings::{DimseSettings, WebSettings},
@@ -189,7 +189,7 @@ impl Sender {
         let slot = read_error.clone();
         let keep_error = move |error: io::Error| {
             let kind = error.kind();
-            *lock(&slot) = Some(error);
+            *slot.lock() = Some(error);
             io::Error::from(kind)
         };
         file.data_set = file.data_set.map_err(keep_error).boxed();
@@ -197,7 +197,7 @@ impl Sender {
             SenderProtocol::Dimse(sender) => sender.send(file).await,
             SenderProtocol::Web(archive) => archive.store(file).await,
         };
-        match lock(&read_error).take() {
+        match read_error.lock().take() {
             Some(error) => Err(RemoteError::Source(error)),
             None => result,
         }

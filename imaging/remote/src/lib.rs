@@ -38,9 +38,3 @@ pub use retrieval::{
     AnnouncedSop, IncomingInstance, InstanceSink, Part, RetrieveSummary, Selection, SinkError,
 };
 pub use settings::{DimseSettings, TlsOptions, WebSettings};
-
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

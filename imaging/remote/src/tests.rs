@@ -1,11 +1,6 @@
 //! Tests the client against archives that misbehave. The migration tests use real archives.
 
-use std::{
-    future::pending,
-    io,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{future::pending, io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, future::BoxFuture, stream};
@@ -20,6 +15,7 @@ use pacsvault_dimse::{
     command::status,
 };
 use pacsvault_ports::file_stream::FileStream;
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, BufReader},
     net::TcpListener,
@@ -36,12 +32,14 @@ struct Recorder(Mutex<Vec<Option<Vec<u8>>>>);
 impl InstanceSink for Recorder {
     fn receive(&self, instance: IncomingInstance) -> BoxFuture<'_, Result<(), SinkError>> {
         Box::pin(async move {
-            if lock(&self.0).is_empty() {
-                lock(&self.0).push(None);
+            if self.0.lock().is_empty() {
+                self.0.lock().push(None);
                 return Err(SinkError::Rejected);
             }
             let chunks: io::Result<Vec<Bytes>> = instance.file.try_collect().await;
-            lock(&self.0).push(chunks.ok().map(|chunks| chunks.concat()));
+            self.0
+                .lock()
+                .push(chunks.ok().map(|chunks| chunks.concat()));
             Ok(())
         })
     }
@@ -279,7 +277,7 @@ async fn only_complete_parts_are_received() -> anyhow::Result<()> {
     let sink = Arc::new(Recorder::default());
     let result = archive.retrieve(&study("1"), sink.clone()).await;
     assert!(matches!(result, Err(RemoteError::Interrupted { .. })));
-    assert_eq!(*lock(&sink.0), [None, Some(b"complete".to_vec()), None]);
+    assert_eq!(*sink.0.lock(), [None, Some(b"complete".to_vec()), None]);
     Ok(())
 }
 

@@ -9,10 +9,7 @@
 //!   `put_outside_digest` or `delete_outside_digest` are not journaled.
 //! - The underlying view does not change while an overlay exists.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, PoisonError},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use pacsvault_model::{
     batch::Batch,
@@ -21,6 +18,7 @@ use pacsvault_model::{
         view::{Row, Rows},
     },
 };
+use parking_lot::Mutex;
 
 /// The capacity of the read cache in rows, and the size of the largest cached value. Together they
 /// bound it to 1 MiB.
@@ -132,10 +130,7 @@ impl<'a> Overlay<'a> {
 
 impl View for Overlay<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        let mut cache = self
-            .read_cache
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.read_cache.lock();
         if let Some(cached) = self.pending.get(key).or_else(|| cache.get(key)) {
             return Ok(cached.clone());
         }

@@ -24,7 +24,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{PoisonError, Weak, atomic::Ordering},
+    sync::{Weak, atomic::Ordering},
     time::Duration,
 };
 
@@ -212,11 +212,7 @@ fn detect_apply_stall<R: AsyncRuntime>(
         *progress = (applied, now);
     }
     let stalled_for = now.0.saturating_sub(progress.1.0);
-    replica
-        .autopilot_report
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .stalled = (stalled_for >= STALL_TIMEOUT).then_some(stalled_for);
+    replica.autopilot_report.lock().stalled = (stalled_for >= STALL_TIMEOUT).then_some(stalled_for);
 }
 
 /// Runs one tick on the leader: updates member health and makes at most one membership or
@@ -240,11 +236,7 @@ async fn reconcile<R: AsyncRuntime>(
         .net
         .followers()
         .set_voters(metrics.membership_config.voter_ids().collect());
-    replica
-        .autopilot_report
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .members = state.member_statuses(replica, metrics, now);
+    replica.autopilot_report.lock().members = state.member_statuses(replica, metrics, now);
     if compare_digests(replica, metrics, state, now).await == DigestCheck::Diverged {
         return;
     }

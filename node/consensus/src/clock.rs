@@ -19,12 +19,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use pacsvault_model::ids::WallMillis;
 use pacsvault_ports::env::MonoTime;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     replica::{CLOCK_SKEW_MAX_MILLIS, ClockOffset},
@@ -54,7 +54,7 @@ pub(crate) struct Clocks {
 
 impl Clocks {
     fn samples(&self) -> MutexGuard<'_, BTreeMap<u64, ClockSample>> {
-        self.samples.lock().unwrap_or_else(PoisonError::into_inner)
+        self.samples.lock()
     }
 
     /// Records the wall clock that replica `id` reported in a response.

@@ -11,7 +11,7 @@
 
 use std::{
     sync::{
-        Arc, Mutex, Weak,
+        Arc, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -35,6 +35,7 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, Freshness, Peer, RequestError},
     task,
 };
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::{

@@ -43,7 +43,6 @@ use pacsvault_ports::peer::{GetStatus, Target};
 use crate::{
     local_replica::LocalReplica,
     messages::{MembershipRequest, RequestBody, ResponseBody},
-    network::lock,
     rows::membership_from_row,
     types::{StoredMembership, Vote, node_of},
 };
@@ -221,7 +220,7 @@ async fn forms_later_quorum<R: AsyncRuntime>(
 async fn fetch_candidate_membership<R: AsyncRuntime>(
     replica: &LocalReplica<R>,
 ) -> Option<StoredMembership> {
-    let (id, member) = lock(&replica.net.waiting_candidate).take()?;
+    let (id, member) = replica.net.waiting_candidate.lock().take()?;
     let request = RequestBody::Membership(MembershipRequest {});
     let deadline = replica.options.election_max;
     let response = replica.net.send(id, &member, request, deadline).await;

@@ -24,7 +24,7 @@ use std::{
     collections::BTreeMap,
     fmt,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -36,6 +36,7 @@ use pacsvault_ports::{
     env::{MonoTime, SharedEnv},
     kv::{Batch, Change, Durability, Kv, KvDirectory, KvError},
 };
+use parking_lot::Mutex;
 
 use crate::{
     error::Error,
@@ -215,14 +216,14 @@ impl History {
     /// Returns the window clock. After a restart, it can be behind an earlier reading.
     pub fn now(&self) -> Duration {
         let uptime = self.env.now().0.saturating_sub(self.opened_at.0);
-        Duration::from_millis(lock(&self.clock).window_millis) + uptime
+        Duration::from_millis(self.clock.lock().window_millis) + uptime
     }
 
     /// Returns a time that this node's wall clock had not passed one window ago.
     pub fn young_after(&self) -> WallMillis {
         let cutoff = self.now().saturating_sub(self.window);
         let current = self.read_clock();
-        let segments = lock(&self.segments);
+        let segments = self.segments.lock();
         let first = segments
             .values()
             .find(|segment| segment.started_at() >= cutoff);
@@ -249,7 +250,8 @@ impl History {
             index: left.index.min(right.index),
             time: left.time.min(right.time),
         };
-        lock(&self.segments)
+        self.segments
+            .lock()
             .values()
             .map(Segment::swept)
             .reduce(earlier)
@@ -261,7 +263,7 @@ impl History {
     pub fn time_until_swept(&self, erasure: ErasurePoint) -> Duration {
         let now = self.now();
         let mut ends_at = self.next_segment_at().max(now);
-        for segment in lock(&self.segments).values().rev() {
+        for segment in self.segments.lock().values().rev() {
             if !segment.swept().covers(erasure) {
                 return (ends_at + self.window).saturating_sub(now);
             }
@@ -277,21 +279,21 @@ impl History {
             self.resume(log, log_store::read_last_log_id(log).ok())?;
         }
         self.flush()?;
-        *lock(&self.journal) = None;
+        *self.journal.lock() = None;
         let timeline = self.env.wall().0.max(self.read_clock().timeline + 1);
-        lock(&self.clock).timeline = timeline;
+        self.clock.lock().timeline = timeline;
         let changes = vec![Change::DeleteRange(Vec::new(), vec![u8::MAX])];
         Ok(self.save_clock(Batch { changes })?)
     }
 
     /// Returns all segments, oldest first.
     pub(crate) fn segments(&self) -> Vec<Segment> {
-        lock(&self.segments).values().cloned().collect()
+        self.segments.lock().values().cloned().collect()
     }
 
     /// Reopens the newest journal of this timeline, and completes it from `log` up to `through`.
     pub(crate) fn resume(&self, log: &dyn Kv, through: Option<LogId>) -> Result<(), Error> {
-        *lock(&self.journal) = None;
+        *self.journal.lock() = None;
         let timeline = self.read_clock().timeline;
         let Some(segment) = self
             .segments()
@@ -312,13 +314,13 @@ impl History {
                 }
             }
         }
-        *lock(&self.journal) = Some(journal);
+        *self.journal.lock() = Some(journal);
         Ok(self.flush()?)
     }
 
     /// Records `entries` before their effects are written to `source`.
     pub(crate) fn record(&self, source: &Source<'_>, entries: &[Entry]) -> Result<(), KvError> {
-        let append = || match lock(&self.journal).as_mut() {
+        let append = || match self.journal.lock().as_mut() {
             Some(journal) => journal.append(source.applied, entries),
             None => Ok(false),
         };
@@ -331,7 +333,9 @@ impl History {
 
     /// Makes the recorded entries durable.
     pub(crate) fn flush(&self) -> Result<(), KvError> {
-        let store = lock(&self.journal)
+        let store = self
+            .journal
+            .lock()
             .as_ref()
             .map(|journal| journal.store.clone());
         // CRASH(history.1): the entries that the journal loses are still in the Raft log.
@@ -358,8 +362,8 @@ impl History {
         // ignored until they expire, and the previous segment continues.
         crash::point("history.2");
         store.write(batch, Durability::Synced)?;
-        lock(&self.segments).insert(segment.number, segment);
-        *lock(&self.journal) = Some(Journal {
+        self.segments.lock().insert(segment.number, segment);
+        *self.journal.lock() = Some(Journal {
             store,
             end: source.applied,
         });
@@ -368,7 +372,7 @@ impl History {
 
     /// Returns the reading of the window clock at which a new segment is due.
     pub(crate) fn next_segment_at(&self) -> Duration {
-        let segments = lock(&self.segments);
+        let segments = self.segments.lock();
         let last = segments.values().next_back();
         last.map_or(Duration::ZERO, |last| {
             last.started_at() + self.segment_duration()
@@ -383,7 +387,9 @@ impl History {
     pub(crate) fn expire(&self) -> Result<(), KvError> {
         let now = self.now();
         self.save_clock(Batch::default())?;
-        let first_needed = lock(&self.segments)
+        let first_needed = self
+            .segments
+            .lock()
             .values()
             .rfind(|segment| segment.started_at() + self.window <= now)
             .map_or(0, |segment| segment.number);
@@ -394,7 +400,9 @@ impl History {
                 self.directory.remove(&name)?;
             }
         }
-        lock(&self.segments).retain(|number, _| *number >= first_needed);
+        self.segments
+            .lock()
+            .retain(|number, _| *number >= first_needed);
         self.size_bytes
             .store(self.directory.size_bytes(), Ordering::Relaxed);
         Ok(())
@@ -406,7 +414,7 @@ impl History {
 
     fn read_clock(&self) -> ClockRow {
         let window_millis = u64::try_from(self.now().as_millis()).unwrap_or(u64::MAX);
-        let mut clock = lock(&self.clock);
+        let mut clock = self.clock.lock();
         clock.wall_max_millis = clock.wall_max_millis.max(self.env.wall().0);
         ClockRow {
             window_millis,
@@ -421,10 +429,6 @@ impl History {
         crash::point("history.4");
         self.store.write(batch, Durability::Synced)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn segment_number(name: &str) -> Option<u64> {

@@ -35,7 +35,7 @@
 //!
 //! The identity is stored under the key `i` in the log store.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use pacsvault_model::ids::NodeId;
@@ -45,6 +45,7 @@ use pacsvault_ports::{
     kv::{Batch, Change, Durability, Kv, KvError},
     peer::{Class, ErrorCode, RequestError},
 };
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     error::Error,
@@ -168,7 +169,7 @@ impl Identity {
     }
 
     fn row(&self) -> MutexGuard<'_, IdentityRow> {
-        self.row.lock().unwrap_or_else(PoisonError::into_inner)
+        self.row.lock()
     }
 
     /// Returns the ID under which openraft runs.
@@ -228,10 +229,7 @@ impl Identity {
         known_id: u64,
         random: u64,
     ) -> Result<bool, KvError> {
-        let _write_guard = self
-            .write_lock
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _write_guard = self.write_lock.lock();
         let mut row = self.row();
         let previous = row.clone();
         let greatest = previous.node.max(previous.replica).max(known_id);
@@ -256,10 +254,7 @@ impl Identity {
 
     /// Records that a leader addressed the node by its next ID. Blocks until the change is durable.
     pub(crate) fn mark_reset_pending(&self) -> Result<(), KvError> {
-        let _write_guard = self
-            .write_lock
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _write_guard = self.write_lock.lock();
         let mut row = self.row().clone();
         if row.next == 0 || row.reset_pending {
             return Ok(());

@@ -9,7 +9,7 @@
 
 use std::{
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -35,6 +35,7 @@ use pacsvault_ports::{
     peer::{Call, Class, ErrorCode, Freshness, GetReadIndex, RequestError},
     trace_context::current_request_id,
 };
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
@@ -171,10 +172,7 @@ impl<R: AsyncRuntime> LocalReplica<R> {
     async fn submit(&self, proposal: Proposal) -> Result<Vec<Outcome>, RequestError> {
         let (reply, response) = oneshot::channel();
         {
-            let proposals = self
-                .proposals
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
+            let proposals = self.proposals.lock();
             let queue = proposals
                 .as_ref()
                 .ok_or_else(|| stopped("the node is shutting down"))?;
@@ -477,10 +475,7 @@ impl<R: AsyncRuntime> LocalReplica<R> {
 
     pub(crate) async fn stop(&self) {
         self.stopped.store(true, Ordering::SeqCst);
-        self.proposals
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        self.proposals.lock().take();
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(%error, "Raft did not shut down cleanly");
         }
@@ -550,11 +545,7 @@ impl<R: AsyncRuntime> LocalReplica<R> {
         }
         let is_leader = metrics.state == ServerState::Leader;
         let now = self.env.now();
-        let report = self
-            .autopilot_report
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let report = self.autopilot_report.lock().clone();
         let published = self.state.published();
         let membership = &metrics.membership_config;
         let joint = [membership, &metrics.committed_membership_config]
@@ -569,11 +560,7 @@ impl<R: AsyncRuntime> LocalReplica<R> {
                     .map(ToString::to_string)
             })
         };
-        let replacement = self
-            .replacement
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let replacement = self.replacement.lock().clone();
         let may_be_replaced = storage.corruption().is_some()
             && self.options.quarantine.is_some()
             && !replacement.is_finished;

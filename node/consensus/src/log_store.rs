@@ -37,7 +37,7 @@ use std::{
     fmt::Debug,
     io,
     ops::{Bound, RangeBounds},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -59,6 +59,7 @@ use pacsvault_ports::{
     kv::{Batch, Change, Durability, Kv, KvError, RemovalCheck, RewriteError},
     task,
 };
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     error::Error,
@@ -614,7 +615,7 @@ impl Inner {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     fn drain(&self) {

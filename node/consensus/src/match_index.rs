@@ -15,14 +15,11 @@
 //! - A match index never decreases, because a replica ID permanently identifies one log
 //!   ([`crate::identity`]).
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use pacsvault_model::ids::NodeId;
 use pacsvault_ports::env::MonoTime;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     messages::{MatchIndexRow, MatchIndexesRow},
@@ -66,12 +63,12 @@ impl MatchIndexes {
     pub(crate) fn from_row(saved: MatchIndexesRow) -> Self {
         let indexes = Self::default();
         indexes.merge(&saved.replicas);
-        *indexes.saved.lock().unwrap_or_else(PoisonError::into_inner) = saved;
+        *indexes.saved.lock() = saved;
         indexes
     }
 
     fn replicas(&self) -> MutexGuard<'_, BTreeMap<u64, ReplicaProgress>> {
-        self.replicas.lock().unwrap_or_else(PoisonError::into_inner)
+        self.replicas.lock()
     }
 
     /// Returns the last committed entry that replica `id` is known to store.
@@ -120,9 +117,7 @@ impl MatchIndexes {
     }
 
     fn rolled_back(&self) -> MutexGuard<'_, BTreeMap<NodeId, u64>> {
-        self.rolled_back
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.rolled_back.lock()
     }
 
     /// Records that a node reported a rollback and will continue as replica `next`.
@@ -184,7 +179,7 @@ impl MatchIndexes {
         let current = MatchIndexesRow {
             replicas: self.export(|_| true),
         };
-        let mut saved = self.saved.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut saved = self.saved.lock();
         (*saved != current).then(|| {
             saved.clone_from(&current);
             current

@@ -14,7 +14,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -35,6 +35,7 @@ use pacsvault_ports::{
     env::{MonoTime, SharedEnv, blocking, timeout},
     peer::{Call, Class, ErrorCode, GetStatus, Peer, PeerExt, RequestError, Target},
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::{
@@ -136,10 +137,6 @@ pub(crate) struct NetworkParts {
     pub(crate) chunk_bytes: u32,
 }
 
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Network {
     pub(crate) fn new(parts: NetworkParts) -> Self {
         let NetworkParts {
@@ -197,7 +194,7 @@ impl Network {
             .and_then(|layout| layout.nodes.get(&node_of(id)));
         match layout_node.filter(|node| node.incarnation == member.incarnation) {
             Some(node) => {
-                let overrides = lock(&self.address_overrides);
+                let overrides = self.address_overrides.lock();
                 let reported = overrides
                     .get(&node.id)
                     .filter(|entry| entry.layout_address == node.address)
@@ -223,7 +220,7 @@ impl Network {
     /// Records that `node`, which the caller has authenticated, is at `address`. This lets replicas
     /// find a member that moved while there is no leader to update the layout.
     pub(crate) fn record_address(&self, node: &Node, address: String) {
-        let mut overrides = lock(&self.address_overrides);
+        let mut overrides = self.address_overrides.lock();
         if address == node.address {
             overrides.remove(&node.id);
         } else if !address.is_empty() && address.len() <= ADDRESS_BYTES_MAX {
@@ -243,13 +240,15 @@ impl Network {
     }
 
     pub(crate) fn record_leader_contact(&self) {
-        *lock(&self.last_leader_contact) = Some(self.env.now());
+        *self.last_leader_contact.lock() = Some(self.env.now());
     }
 
     /// Returns the time since the last contact with a leader, or `None` if there has been none.
     pub(crate) fn time_since_leader_contact(&self) -> Option<Duration> {
         let now = self.env.now().0;
-        lock(&self.last_leader_contact).map(|since| now.saturating_sub(since.0))
+        self.last_leader_contact
+            .lock()
+            .map(|since| now.saturating_sub(since.0))
     }
 
     /// Returns the time since this replica started.
@@ -258,13 +257,13 @@ impl Network {
     }
 
     pub(crate) fn followers(&self) -> MutexGuard<'_, Followers> {
-        lock(&self.followers)
+        self.followers.lock()
     }
 
     /// Asks the leader to stop delaying the entries of this replica, because a reader is waiting.
     pub(crate) fn announce_reader(self: &Arc<Self>, leader: u64, member: Member) {
         let now = self.env.now();
-        let mut next_at = lock(&self.next_announcement_at);
+        let mut next_at = self.next_announcement_at.lock();
         if now < *next_at {
             return;
         }
@@ -377,13 +376,13 @@ impl Network {
     async fn verify_match(&self, matched: LogId) -> Result<(), RequestError> {
         // Term 0 means that the peer has no record. A committed entry that was verified once cannot
         // disappear while the process runs.
-        if matched.leader_id.term == 0 || *lock(&self.verified_match) == Some(matched) {
+        if matched.leader_id.term == 0 || *self.verified_match.lock() == Some(matched) {
             return Ok(());
         }
         if !self.log.contains(matched) {
             return Err(self.retire(matched.index, 0).await);
         }
-        *lock(&self.verified_match) = Some(matched);
+        *self.verified_match.lock() = Some(matched);
         Ok(())
     }
 
@@ -505,7 +504,7 @@ impl Network {
         member: &Member,
         deadline: Duration,
     ) -> Result<(), RequestError> {
-        if lock(&self.completed_handshakes).contains(&to) {
+        if self.completed_handshakes.lock().contains(&to) {
             return Ok(());
         }
         match self
@@ -520,7 +519,7 @@ impl Network {
             ResponseBody::Matched(matched) => self.verify_match(matched.into()).await?,
             _ => return Err(invalid_response("unexpected response type")),
         }
-        lock(&self.completed_handshakes).insert(to);
+        self.completed_handshakes.lock().insert(to);
         Ok(())
     }
 
@@ -831,7 +830,11 @@ impl Client {
                 Ok(OfferReply { received_bytes, .. }) => {
                     failures = 0;
                     self.net.checkpoints.keep_alive(&offer.id);
-                    lock(&self.net.state.log_retention).renew(self.net.env.now());
+                    self.net
+                        .state
+                        .log_retention
+                        .lock()
+                        .renew(self.net.env.now());
                     if started_at.is_none() {
                         *started_at = Some(self.net.env.now());
                         self.net.storage.observations.scrub_requested.notify_one();

@@ -28,7 +28,7 @@
 
 use std::{
     io,
-    sync::{Arc, PoisonError, Weak, atomic::Ordering},
+    sync::{Arc, Weak, atomic::Ordering},
     time::Duration,
 };
 
@@ -67,10 +67,7 @@ pub(crate) async fn run<R: AsyncRuntime>(
             }
         }
         let is_finished = replica.ensure_running().is_err();
-        *replica
-            .replacement
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = ReplacementProgress {
+        *replica.replacement.lock() = ReplacementProgress {
             obstacle,
             is_finished,
         };

@@ -330,7 +330,9 @@ impl<R: AsyncRuntime> Pipeline<R> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
+
+    use parking_lot::Mutex;
 
     use crate::TokioRuntime;
     use bytes::Bytes;
@@ -366,7 +368,7 @@ mod tests {
                 .expect("a valid envelope")
                 .body
             {
-                let (responses, entry_counts) = &mut *self.0.lock().expect("no panic");
+                let (responses, entry_counts) = &mut *self.0.lock();
                 entry_counts.push(append.entries.len());
                 let Some(response) = responses.pop() else {
                     return Box::pin(pending());
@@ -422,7 +424,7 @@ mod tests {
         while let Some(Ok(Ok(last))) = pipeline.next_response().await {
             successes.extend(last.map(|last| last.index));
         }
-        (successes, follower.0.lock().expect("no panic").1.clone())
+        (successes, follower.0.lock().1.clone())
     }
 
     #[tokio::test]

@@ -12,7 +12,7 @@
 //! - At most one snapshot is fetched at a time. A newer offer supersedes the current one.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError, atomic::Ordering},
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -27,6 +27,7 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, RequestError, Target},
     task,
 };
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     messages::{
@@ -34,7 +35,7 @@ use crate::{
         RequestBody, RequestVote, ResponseBody, ResponseEnvelope, TransferReply, VoteReply,
         required,
     },
-    network::{Network, lock},
+    network::Network,
     rows::{
         LogIdRow, RowError, VoteRow, decode_row, encode_row, member_from_row, membership_row,
         snapshot_meta,
@@ -103,7 +104,7 @@ impl<R: AsyncRuntime> Server<R> {
     }
 
     fn incoming(&self) -> MutexGuard<'_, Option<IncomingSnapshot>> {
-        self.incoming.lock().unwrap_or_else(PoisonError::into_inner)
+        self.incoming.lock()
     }
 
     pub(crate) async fn handle(
@@ -161,7 +162,7 @@ impl<R: AsyncRuntime> Server<R> {
                 _ if !self.net.handshake_complete.load(Ordering::SeqCst) => {
                     if let Some(candidate) = envelope.candidate {
                         let member = member_from_row(candidate).map_err(undecodable_request)?;
-                        *lock(&self.net.waiting_candidate) = Some((envelope.from, member));
+                        *self.net.waiting_candidate.lock() = Some((envelope.from, member));
                     }
                     let message = "this replica has just started and is still checking its Raft \
                                    log with its peers";
@@ -331,18 +332,14 @@ impl<R: AsyncRuntime> Server<R> {
                 ..OfferReply::default()
             });
         }
-        let mut slot = match self.incoming.try_lock() {
-            Ok(slot) => slot,
-            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
-            // `discard_partial_snapshot` holds the lock during I/O, which may be stalled.
-            Err(TryLockError::WouldBlock) => {
-                let message = "this replica is busy with another snapshot operation; retry shortly";
-                return Err(RequestError::new(
-                    Class::Retry,
-                    ErrorCode::ReplicationStalled,
-                    message,
-                ));
-            }
+        // `discard_partial_snapshot` holds the lock during I/O, which may be stalled.
+        let Some(mut slot) = self.incoming.try_lock() else {
+            let message = "this replica is busy with another snapshot operation; retry shortly";
+            return Err(RequestError::new(
+                Class::Retry,
+                ErrorCode::ReplicationStalled,
+                message,
+            ));
         };
         // A re-elected leader offers the same snapshot again. The offer from its previous term was
         // rejected with the current vote, and returning that result now would look like success.

@@ -13,11 +13,7 @@
 //! - Every file that is fetched from its beginning is verified against its digest before the state
 //!   is modified. `CheckpointInstaller::finish` verifies all files again.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -28,6 +24,7 @@ use pacsvault_ports::{
     kv::{Checkpoint, CheckpointFile, CheckpointInstaller, InstallError, KvError},
     peer::{Class, ErrorCode, Peer, PeerExt, RequestError, Target},
 };
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     options::CHUNK_BYTES_MAX,
@@ -100,7 +97,7 @@ impl Checkpoints {
     }
 
     fn retained(&self) -> MutexGuard<'_, BTreeMap<String, RetainedCheckpoint>> {
-        let mut retained = self.retained.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut retained = self.retained.lock();
         let now = self.env.now();
         self.release(&mut retained, |_, entry| {
             now.0.saturating_sub(entry.last_used.0) >= IDLE_MAX

@@ -28,7 +28,7 @@ use std::{
     collections::BTreeMap,
     io,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -59,6 +59,7 @@ use pacsvault_ports::{
     },
     peer::{Class, ErrorCode, RequestError},
 };
+use parking_lot::Mutex;
 
 use crate::{
     error::Error,
@@ -186,10 +187,6 @@ pub struct State {
     /// The metadata of the latest snapshot, whose state is durable.
     snapshot: Mutex<Option<SnapshotMeta>>,
     pub(crate) log_retention: Mutex<LogRetention>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns the error for a request to a stopped replica. The caller should try another replica.
@@ -340,24 +337,24 @@ impl State {
     }
 
     pub(crate) fn published(&self) -> PublishedState {
-        lock(&self.published).clone()
+        self.published.lock().clone()
     }
 
     /// Returns the voters and learners as of the last applied entry.
     pub(crate) fn membership(&self) -> StoredMembership {
-        lock(&self.applied_meta).last_membership.clone()
+        self.applied_meta.lock().last_membership.clone()
     }
 
     /// Stops the replica and releases all waiters. Only the first reason is recorded.
     pub(crate) fn fail(&self, reason: &str) {
         {
-            let mut published = lock(&self.published);
+            let mut published = self.published.lock();
             if published.fatal.is_none() {
                 tracing::error!(reason = reason, "stopping the replica after a fatal error");
                 published.fatal = Some(reason.to_owned());
             }
         }
-        lock(&self.waiters).by_index.clear();
+        self.waiters.lock().by_index.clear();
     }
 
     /// Stops the replica because its store failed. The store cannot be trusted until it is
@@ -381,7 +378,8 @@ impl State {
             message: format!("the replica has stopped: {reason}"),
             is_corruption: false,
         };
-        lock(&self.published)
+        self.published
+            .lock()
             .fatal
             .as_ref()
             .map_or(Ok(()), |reason| Err(stopped(reason)))
@@ -389,7 +387,8 @@ impl State {
 
     /// Fails if the replica has stopped. Its state may be incorrect and is no longer served.
     pub(crate) fn ensure_running(&self) -> Result<(), RequestError> {
-        lock(&self.published)
+        self.published
+            .lock()
             .fatal
             .as_ref()
             .map_or(Ok(()), |reason| Err(stopped(reason)))
@@ -397,16 +396,16 @@ impl State {
 
     /// Returns the term and index of the last applied entry.
     pub(crate) fn last_applied_id(&self) -> Option<LogId> {
-        lock(&self.applied_meta).last_log_id
+        self.applied_meta.lock().last_log_id
     }
 
     /// Returns a receiver that resolves when `index` is applied, or `None` if it already is.
     /// Dropping the receiver cancels the wait.
     pub(crate) fn when_applied(&self, index: LogIndex) -> Option<oneshot::Receiver<()>> {
-        let mut waiters = lock(&self.waiters);
+        let mut waiters = self.waiters.lock();
         // Check under the waiters' lock. `publish` takes that lock after it advances the index, so
         // no wakeup is missed.
-        if lock(&self.published).applied >= index {
+        if self.published.lock().applied >= index {
             return None;
         }
         let (sender, receiver) = oneshot::channel();
@@ -420,17 +419,17 @@ impl State {
 
     /// Returns whether any reader has had to wait for an entry since the last call.
     pub(crate) fn take_had_waiters(&self) -> bool {
-        std::mem::take(&mut lock(&self.waiters).had_waiters)
+        std::mem::take(&mut self.waiters.lock().had_waiters)
     }
 
     fn publish(&self, next: PublishedState) {
         let applied = next.applied;
         {
-            let mut published = lock(&self.published);
+            let mut published = self.published.lock();
             let fatal = published.fatal.take();
             *published = PublishedState { fatal, ..next };
         }
-        let mut waiters = lock(&self.waiters);
+        let mut waiters = self.waiters.lock();
         let later = waiters
             .by_index
             .split_off(&(applied.0.saturating_add(1), 0));
@@ -459,7 +458,7 @@ impl State {
             if history.now() >= history.next_segment_at() && self.last_applied_id().is_some() {
                 // This leaves little to flush while the lock keeps entries from being applied.
                 self.flush()?;
-                let applied_state = lock(&self.applied_state);
+                let applied_state = self.applied_state.lock();
                 self.ensure_writable()?;
                 history.begin_segment(&self.history_source(&applied_state))?;
             }
@@ -488,7 +487,7 @@ impl State {
     /// Performs blocking I/O.
     pub(crate) fn begin_sweep(&self, erasure: ErasurePoint) -> Result<RemovalCheck, RewriteError> {
         self.ensure_writable()?;
-        lock(&self.applied_state).sweeping = Some(erasure);
+        self.applied_state.lock().sweeping = Some(erasure);
         self.kv.rewrite().inspect_err(|error| {
             if let RewriteError::Store(error) = error {
                 self.fail(&error.to_string());
@@ -498,7 +497,7 @@ impl State {
 
     /// Records that the files that [`State::begin_sweep`] replaced are gone. Performs blocking I/O.
     pub(crate) fn finish_sweep(&self, erasure: ErasurePoint) -> Result<(), RewriteError> {
-        let mut applied_state = lock(&self.applied_state);
+        let mut applied_state = self.applied_state.lock();
         if applied_state.sweeping.take() != Some(erasure) {
             return Err(RewriteError::Deferred(
                 "a snapshot has replaced it in the meantime".to_owned(),
@@ -517,7 +516,7 @@ impl State {
     pub(crate) fn checkpoint(&self) -> Result<(SnapshotMeta, Arc<dyn Checkpoint>), KvError> {
         // This leaves little to flush while the lock keeps entries from being applied.
         self.flush()?;
-        let applied_state = lock(&self.applied_state);
+        let applied_state = self.applied_state.lock();
         self.ensure_writable()?;
         let meta = applied_state.meta();
         let frozen = self.stop_on_error(self.kv.freeze())?;
@@ -534,7 +533,7 @@ impl State {
     }
 
     pub(crate) fn apply_batch(&self, entries: &[Entry]) -> Result<Vec<Vec<Outcome>>, String> {
-        let mut applied_state = lock(&self.applied_state);
+        let mut applied_state = self.applied_state.lock();
         let source = self.history_source(&applied_state);
         let mut applied = applied_state.applied;
         let mut new_membership = None;
@@ -577,16 +576,16 @@ impl State {
         applied_state.applied = applied;
         if let Some(next) = new_membership {
             applied_state.membership = next;
-            *lock(&self.applied_meta) = applied_state.meta();
+            *self.applied_meta.lock() = applied_state.meta();
         } else {
-            lock(&self.applied_meta).last_log_id = applied;
+            self.applied_meta.lock().last_log_id = applied;
         }
         self.publish(applied_state.published());
         Ok(outcomes_by_entry(entries, outcomes))
     }
 
     fn install(&self, meta: &SnapshotMeta, data: SnapshotData) -> Result<(), Error> {
-        let mut applied_state = lock(&self.applied_state);
+        let mut applied_state = self.applied_state.lock();
         let result = self.replace_with_snapshot(&mut applied_state, meta, data);
         result.inspect_err(|error| {
             self.fail(&format!(
@@ -632,8 +631,8 @@ impl State {
         let published = applied_state.published();
         self.durable_index
             .fetch_max(published.applied.0, Ordering::SeqCst);
-        *lock(&self.applied_meta) = applied_state.meta();
-        *lock(&self.snapshot) = Some(meta.clone());
+        *self.applied_meta.lock() = applied_state.meta();
+        *self.snapshot.lock() = Some(meta.clone());
         self.publish(published);
         Ok(())
     }
@@ -727,7 +726,7 @@ impl<R: AsyncRuntime> RaftStateMachine<Types<R>> for StateMachine {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        let meta = lock(&self.0.applied_meta).clone();
+        let meta = self.0.applied_meta.lock().clone();
         Ok((meta.last_log_id, meta.last_membership))
     }
 
@@ -758,9 +757,14 @@ impl<R: AsyncRuntime> RaftStateMachine<Types<R>> for StateMachine {
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
         let state = &self.0;
         let index_of = |meta: &SnapshotMeta| meta.last_log_id.map_or(0, |id| id.index);
-        let snapshot_index = lock(&state.snapshot).as_ref().map_or(0, index_of);
-        let entry_count = index_of(&lock(&state.applied_meta)).saturating_sub(snapshot_index);
-        if !force && lock(&state.log_retention).postpones_snapshot(state.env.now(), entry_count) {
+        let snapshot_index = state.snapshot.lock().as_ref().map_or(0, index_of);
+        let entry_count = index_of(&state.applied_meta.lock()).saturating_sub(snapshot_index);
+        if !force
+            && state
+                .log_retention
+                .lock()
+                .postpones_snapshot(state.env.now(), entry_count)
+        {
             return None;
         }
         Some(RaftStateMachine::<Types<R>>::get_snapshot_builder(self).await)
@@ -768,7 +772,7 @@ impl<R: AsyncRuntime> RaftStateMachine<Types<R>> for StateMachine {
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         SnapshotBuilder {
-            meta: lock(&self.0.applied_meta).clone(),
+            meta: self.0.applied_meta.lock().clone(),
             state: self.0.clone(),
         }
     }
@@ -785,7 +789,7 @@ impl<R: AsyncRuntime> RaftStateMachine<Types<R>> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<RaftSnapshot>, io::Error> {
-        let meta = lock(&self.0.snapshot).clone();
+        let meta = self.0.snapshot.lock().clone();
         Ok(meta.map(|meta| Snapshot {
             meta,
             snapshot: SnapshotData::Latest(self.0.clone()),
@@ -808,7 +812,7 @@ impl<R: AsyncRuntime> RaftSnapshotBuilder<Types<R>> for SnapshotBuilder {
             .await
             .ok_or_else(stopping)?;
         flushed.map_err(io::Error::other)?;
-        *lock(&self.state.snapshot) = Some(self.meta.clone());
+        *self.state.snapshot.lock() = Some(self.meta.clone());
         Ok(Snapshot {
             meta: self.meta.clone(),
             snapshot: SnapshotData::Latest(self.state.clone()),
@@ -895,7 +899,7 @@ mod tests {
             .expect("written");
 
         let state = open(&SimKvMedia::new());
-        let meta = lock(&source.applied_state).meta();
+        let meta = source.applied_state.lock().meta();
         let overlapping_read = state.view.read_consistent(|_| {
             state
                 .install(&meta, SnapshotData::Latest(source))

@@ -19,7 +19,7 @@
 
 use std::path::Path;
 use std::sync::{
-    Arc, Mutex, OnceLock, PoisonError,
+    Arc, OnceLock,
     atomic::{AtomicBool, Ordering},
 };
 
@@ -34,6 +34,7 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, RequestError},
     stall::StallDetector,
 };
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::{rows::VoteRow, state::stopped};
@@ -183,19 +184,13 @@ impl Storage {
 
     /// Records that the leader with `vote` contacted this replica while it was withdrawn.
     pub(crate) fn record_rejected_leader(&self, vote: &VoteRow) {
-        let mut leader = self
-            .rejected_leader
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut leader = self.rejected_leader.lock();
         *leader = (*leader).max(Some((vote.term, vote.node)));
     }
 
     /// Returns the latest leader whose message was rejected, unless its term is before `term_min`.
     pub(crate) fn rejected_leader(&self, term_min: u64) -> Option<u64> {
-        let leader = *self
-            .rejected_leader
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let leader = *self.rejected_leader.lock();
         leader
             .filter(|(term, _)| *term >= term_min)
             .map(|(_, id)| id)

@@ -14,10 +14,7 @@
 //!   leader that has not swept yet therefore sweeps again.
 //! - No erasure counts as swept while the files of a replaced replica are kept.
 
-use std::{
-    sync::{Arc, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use openraft::AsyncRuntime;
 use pacsvault_model::{catalog::erasure::ErasurePoint, ids::LogIndex};
@@ -128,10 +125,7 @@ async fn purge_log<R: AsyncRuntime>(
             let now = replica.env.now();
             if now.0 >= retention_deadline {
                 let retention = &replica.state.log_retention;
-                retention
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .suspend(now);
+                retention.lock().suspend(now);
             }
             trigger.snapshot().await
         };

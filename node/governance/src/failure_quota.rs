@@ -1,12 +1,9 @@
 //! Bounds the number of audit records that failed authentications and denials can produce.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use pacsvault_ports::auth_failures::FailureCounter;
+use parking_lot::Mutex;
 
 /// The period to which a [`Quota`] applies.
 const QUOTA_PERIOD: Duration = Duration::from_secs(3_600);
@@ -46,7 +43,7 @@ impl Quota {
         subject: String,
         records: usize,
     ) -> bool {
-        let mut usage = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut usage = self.0.lock();
         if now.saturating_sub(usage.started_at) >= QUOTA_PERIOD {
             *usage = QuotaUsage {
                 started_at: now,

@@ -11,14 +11,11 @@
 //! - The number and the size of the reports are bounded. If a report is discarded for that reason,
 //!   responses are marked as incomplete until the report would have expired.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use pacsvault_model::wire::v1;
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
+use parking_lot::Mutex;
 
 /// How long a report is kept. Gateways report every 30 seconds.
 const REPORT_LIFETIME: Duration = Duration::from_secs(180);
@@ -57,7 +54,7 @@ impl GatewayReports {
         request: v1::ReportGatewaySettingsRequest,
         now: Duration,
     ) -> Result<(), RequestError> {
-        let mut reports = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reports = self.0.lock();
         if text_bytes(&request) > REPORT_BYTES_MAX || request.settings.len() > SETTINGS_MAX {
             reports.discarded_at = Some(now);
             let message = format!(
@@ -95,7 +92,7 @@ impl GatewayReports {
 
     /// Returns the reports that have not expired. The response has no node settings.
     pub fn recent(&self, now: Duration) -> v1::GetWeakSettingsResponse {
-        let reports = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let reports = self.0.lock();
         let gateways = reports
             .by_gateway
             .iter()

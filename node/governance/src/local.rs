@@ -4,7 +4,7 @@
 //! bounds how stale the replica's copy of the access policy can be.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -27,6 +27,7 @@ use pacsvault_ports::{
     },
 };
 use pacsvault_site::isolation::Isolation;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     error::Error, failure_quota::Failures, gateway_reports::GatewayReports,
@@ -113,7 +114,7 @@ impl LocalNode {
     }
 
     fn lock_state(&self) -> MutexGuard<'_, SharedState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub fn replica(&self) -> Result<Arc<dyn Replica>, RequestError> {

@@ -4,12 +4,10 @@
 //! this module, the next request of the same reader would propose the record again, which costs two
 //! round trips between sites and adds nothing to the log.
 
-use std::{
-    collections::VecDeque,
-    sync::{Mutex, PoisonError},
-};
+use std::collections::VecDeque;
 
 use pacsvault_model::ids::{Digest, WallMillis};
+use parking_lot::Mutex;
 
 /// How long a session is remembered. A healthy replica applies its record much sooner.
 const LIFETIME_MILLIS: u64 = 1_000;
@@ -23,13 +21,13 @@ pub struct RecentRecords(Mutex<VecDeque<(Digest, WallMillis)>>);
 impl RecentRecords {
     /// Adds a session whose record is committed.
     pub fn insert(&self, session: Digest, proposed_at: WallMillis) {
-        let mut sessions = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sessions = self.0.lock();
         sessions.truncate(SESSIONS_MAX - 1);
         sessions.push_front((session, proposed_at));
     }
 
     pub fn contains(&self, session: Digest, now: WallMillis) -> bool {
-        let sessions = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let sessions = self.0.lock();
         sessions.iter().any(|(recorded, proposed_at)| {
             *recorded == session && now.0.abs_diff(proposed_at.0) < LIFETIME_MILLIS
         })

@@ -4,14 +4,11 @@
 //! They exist only in memory, and only while their client polls. A gateway recognizes a task by its
 //! ID, so the client can continue on another node.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use pacsvault_model::wire::v1;
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 
 /// How long a task outlives the last poll, and an unfinished result the last heartbeat.
@@ -111,7 +108,7 @@ impl TaskBoard {
     }
 
     fn entries(&self, now: Duration) -> MutexGuard<'_, BTreeMap<u64, Entry>> {
-        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.0.lock();
         entries.retain(|_, entry| now < entry.polled_at + LIFETIME);
         entries
     }

@@ -21,11 +21,7 @@
 //! - A commit releases no more than the size of the shards that its record places on this node.
 //! - A reconciliation without a leader empties the ledger, because no write can be committed then.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use pacsvault_catalog::{is_deduplicated, objects};
 use pacsvault_consensus::Replica;
@@ -41,6 +37,7 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, PutShard, RequestError},
     trace_context::Actor,
 };
+use parking_lot::Mutex;
 
 /// The limit of a sender is the free space divided by this number.
 const SENDER_DIVISOR: u64 = 2;
@@ -115,7 +112,7 @@ impl Ledgers {
         has_hard_quota: bool,
     ) -> Arc<Mutex<Ledger>> {
         let key = (certificate.clone(), has_hard_quota.then(|| tenant.clone()));
-        let mut ledgers = lock(&self.0);
+        let mut ledgers = self.0.lock();
         if let Some(ledger) = ledgers.get(&key) {
             return ledger.clone();
         }
@@ -137,7 +134,7 @@ pub struct Charge {
 impl Charge {
     /// Removes a shard that the volume did not store.
     pub fn refund(self) {
-        lock(&self.ledger).refund(self.write_id, self.bytes);
+        self.ledger.lock().refund(self.write_id, self.bytes);
     }
 }
 
@@ -173,7 +170,7 @@ pub fn charge(
         tenant,
         settings.hard_quota_bytes.is_some(),
     );
-    let mut ledger = lock(&shared_ledger);
+    let mut ledger = shared_ledger.lock();
     check_limits_if_due(node, &mut ledger, wall_ms);
     let write_id = put.header.id.write_id;
     let account = ledger.account_name(write_id, sender.client);
@@ -237,10 +234,6 @@ fn check_limits_if_due(node: &Receiver<'_>, ledger: &mut Ledger, wall_ms: u64) {
     }
     ledger.update_rejections();
     ledger.next_check_at = now + CHECK_INTERVAL;
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns the size of the shards that the commit of a write placed on this node, which is zero for

@@ -10,12 +10,13 @@
 use std::{
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
 };
 
 use pacsvault_ports::{crash, kv::KvError};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use crate::{
     directory::{Directory, Pointer},
@@ -65,7 +66,7 @@ impl SharedState {
     /// Returns the active generation. The caller can continue to read it after it has been
     /// replaced.
     pub(crate) fn active_generation(&self) -> Arc<Generation> {
-        Arc::clone(&self.active.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.active.read())
     }
 
     /// Runs a write or a flush, and prevents the generation from being replaced in the meantime.
@@ -79,7 +80,7 @@ impl SharedState {
         if let Some(error) = self.failure.get() {
             return Err(error.clone());
         }
-        let active = self.active.read().unwrap_or_else(PoisonError::into_inner);
+        let active = self.active.read();
         operation(&active).inspect_err(|error| self.poison(error))
     }
 
@@ -98,10 +99,7 @@ impl SharedState {
 
     /// Makes the verified files in `incoming` the active generation, and retires the previous one.
     pub(crate) fn switch_generation(&self, incoming: &Path) -> Result<(), KvError> {
-        let _switch_guard: MutexGuard<'_, ()> = self
-            .switch_lock
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _switch_guard: MutexGuard<'_, ()> = self.switch_lock.lock();
         if let Some(error) = self.failure.get() {
             return Err(error.clone());
         }
@@ -113,7 +111,7 @@ impl SharedState {
         // Open the database before switching the pointer, so that the old data stays active if
         // RocksDB rejects the files.
         let next = Generation::open(path, number, &self.options, OpenMode::Existing)?;
-        let mut active = self.active.write().unwrap_or_else(PoisonError::into_inner);
+        let mut active = self.active.write();
         // CRASH(kv.11): the pointer alone determines whether recovery finds the old or the new
         // data. No write is in progress, because writers hold the read lock. If writing the pointer
         // fails, its value on disk is unknown, so the store is poisoned to prevent writes to either

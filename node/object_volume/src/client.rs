@@ -1,10 +1,6 @@
 //! Sends requests to a bucket with a timeout and retries, and records their metrics and failures.
 
-use std::{
-    ops::Range,
-    sync::{Arc, Mutex, MutexGuard},
-    time::Duration,
-};
+use std::{ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use metrics::counter;
@@ -12,12 +8,12 @@ use pacsvault_ports::{
     BoxFuture,
     env::{SharedEnv, timeout},
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Semaphore;
 
 use crate::{
     Failure, FailureKind, ObjectInfo, ObjectStore, Options,
     condition::{Condition, is_transient},
-    lock,
 };
 
 const CONCURRENT_REQUESTS_MAX: usize = 64;
@@ -47,7 +43,7 @@ impl Client {
     }
 
     pub(crate) fn condition(&self) -> MutexGuard<'_, Condition> {
-        lock(&self.condition)
+        self.condition.lock()
     }
 
     pub(crate) async fn put(&self, name: &str, parts: Vec<Bytes>) -> Result<ObjectInfo, Failure> {

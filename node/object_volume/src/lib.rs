@@ -43,10 +43,3 @@ mod volume;
 pub use options::Options;
 pub use store::{Failure, FailureKind, ObjectInfo, ObjectStore};
 pub use volume::ObjectVolume;
-
-/// Locks `mutex`. No invariant of this crate spans a call that can panic.
-fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex
-        .lock()
-        .unwrap_or_else(std::sync::PoisonError::into_inner)
-}

@@ -1,11 +1,6 @@
 //! Tests the volume against a bucket in memory. The end-to-end tests use a real S3 server.
 
-use std::{
-    collections::BTreeMap,
-    future::ready,
-    ops::Range,
-    sync::{Arc, Mutex},
-};
+use std::{collections::BTreeMap, future::ready, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use pacsvault_keys::object_store::ObjectStoreKey;
@@ -18,12 +13,12 @@ use pacsvault_model::{
 use pacsvault_ports::{BoxFuture, peer::ErrorCode};
 use pacsvault_runtime::TokioEnv;
 use pacsvault_volume::{Error, Purpose, ShardVolume};
+use parking_lot::Mutex;
 
 use crate::{
     Failure, FailureKind, ObjectInfo, ObjectStore, ObjectVolume, Options,
     format::{IDENTITY_NAME, shard_name},
     index::Index,
-    lock,
 };
 
 const LABEL: &[u8] = b"main/2.25.7";
@@ -43,9 +38,9 @@ impl Bucket {
         &self,
         request: impl FnOnce(&mut Objects) -> Result<T, FailureKind>,
     ) -> Response<T> {
-        let result = match *lock(&self.failure) {
+        let result = match *self.failure.lock() {
             Some(kind) => Err(kind),
-            None => request(&mut lock(&self.objects)),
+            None => request(&mut self.objects.lock()),
         };
         Box::pin(ready(result.map_err(|kind| Failure::new(kind, "injected"))))
     }
@@ -180,7 +175,7 @@ async fn every_range_is_read_from_the_bucket_alone() {
     for (number, size_bytes) in (0..).zip(sizes) {
         store(&first, number, size_bytes).await;
     }
-    lock(&bucket.objects).remove(IDENTITY_NAME);
+    bucket.objects.lock().remove(IDENTITY_NAME);
     for (number, size_bytes) in (0..).zip(sizes) {
         let (header, data) = shard(number, size_bytes, LABEL);
         for offset in [0, size_bytes / 2, size_bytes - 1, size_bytes] {
@@ -221,7 +216,7 @@ async fn provider_cannot_read_labels() {
     let bucket = Arc::new(Bucket::default());
     // The data stands for the manifest of a pack, which is not encrypted on disks.
     let (_, data) = store(&open(&bucket, options()).await, 1, 100).await;
-    for content in lock(&bucket.objects).values() {
+    for content in bucket.objects.lock().values() {
         let mut windows = content.windows(LABEL.len());
         assert!(!windows.any(|window| window == LABEL || data.starts_with(window)));
     }
@@ -244,7 +239,7 @@ async fn altered_object_is_reported_as_corrupt_until_it_is_replaced() {
     let bucket = Arc::new(Bucket::default());
     let volume = open(&bucket, options()).await;
     let (other, _) = store(&volume, 2, 100_000).await;
-    let other_object = lock(&bucket.objects)[&shard_name(other.id)].clone();
+    let other_object = bucket.objects.lock()[&shard_name(other.id)].clone();
     let alterations: [Alteration<'_>; 6] = [
         &|content| content[5] ^= 1,
         &|content| content[100_020] ^= 1,
@@ -257,7 +252,9 @@ async fn altered_object_is_reported_as_corrupt_until_it_is_replaced() {
         let (header, _) = store(&volume, 1, 100_000).await;
         volume.verify(header.id).await.expect("an intact shard");
         alter(
-            lock(&bucket.objects)
+            bucket
+                .objects
+                .lock()
                 .get_mut(&shard_name(header.id))
                 .expect("an object"),
         );
@@ -283,7 +280,7 @@ async fn failed_request_is_a_warning_and_never_damage() {
         let bucket = Arc::new(Bucket::default());
         let volume = open(&bucket, options()).await;
         let (header, data) = store(&volume, 1, 100).await;
-        *lock(&bucket.failure) = Some(kind);
+        *bucket.failure.lock() = Some(kind);
         let errors = [
             volume.verify(header.id).await.err(),
             volume.put(header, data, Purpose::Client).await.err(),
@@ -302,12 +299,12 @@ async fn emptied_bucket_fences_the_volume_instead_of_losing_single_shards() {
     let volume = open(&bucket, options()).await;
     let (first, _) = store(&volume, 1, 100).await;
     let (second, _) = store(&volume, 2, 100).await;
-    lock(&bucket.objects).remove(&shard_name(first.id));
+    bucket.objects.lock().remove(&shard_name(first.id));
     assert!(matches!(
         volume.verify(first.id).await,
         Err(Error::NotFound { .. })
     ));
-    lock(&bucket.objects).clear();
+    bucket.objects.lock().clear();
     let error = volume.verify(second.id).await.expect_err("no shard");
     assert_eq!(error.code(), ErrorCode::ObjectStoreMissing);
     assert_eq!(volume.status().state, VolumeState::Fenced);
@@ -342,9 +339,9 @@ async fn shard_is_not_accepted_while_its_deletion_may_still_arrive() {
     let bucket = Arc::new(Bucket::default());
     let volume = open(&bucket, options()).await;
     let (header, data) = store(&volume, 1, 100).await;
-    *lock(&bucket.failure) = Some(FailureKind::Unreachable);
+    *bucket.failure.lock() = Some(FailureKind::Unreachable);
     assert!(volume.delete(vec![header.id], LogIndex(1)).await.is_err());
-    *lock(&bucket.failure) = None;
+    *bucket.failure.lock() = None;
     assert_eq!(
         volume
             .delete(vec![header.id], LogIndex(1))

@@ -10,7 +10,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     ops::Range,
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::Duration,
 };
 
@@ -34,6 +34,7 @@ use pacsvault_ports::{
     task,
 };
 use pacsvault_volume::{Error, Purpose, ShardVolume, VerifiedShard, format::check_shard_data};
+use parking_lot::Mutex;
 
 use crate::{
     Failure, FailureKind, ObjectStore, Options,
@@ -42,7 +43,6 @@ use crate::{
     format::{self, OBJECT_BYTES_MAX, SHARD_DIRECTORY, TRAILER_BYTES_MAX},
     identity,
     index::Index,
-    lock,
 };
 
 /// The state file that carries the day's egress across restarts.
@@ -217,10 +217,10 @@ impl Shared {
             )),
             Err(failure) => Err(failure),
         };
-        if result.is_ok() && lock(&self.egress).is_none() {
+        if result.is_ok() && self.egress.lock().is_none() {
             result = self.load_state(EGRESS_STATE_FILE).await.map(|saved| {
                 let usage = saved.and_then(|bytes| EgressUsage::decode(&bytes));
-                lock(&self.egress).get_or_insert(usage.unwrap_or_default());
+                self.egress.lock().get_or_insert(usage.unwrap_or_default());
             });
         }
         if result
@@ -228,9 +228,9 @@ impl Shared {
             .is_err_and(|failure| failure.kind == FailureKind::VolumeMissing)
         {
             // If the bucket is restored, it may have only some of the objects.
-            *lock(&self.listed_at) = None;
-            *lock(&self.index) = Index::default();
-            lock(&self.headers).clear();
+            *self.listed_at.lock() = None;
+            *self.index.lock() = Index::default();
+            self.headers.lock().clear();
         }
         let mut condition = self.client.condition();
         let previous = condition.access.replace(result.clone());
@@ -263,7 +263,7 @@ impl Shared {
     }
 
     async fn save_egress(&self) {
-        let Some(usage) = *lock(&self.egress) else {
+        let Some(usage) = *self.egress.lock() else {
             return;
         };
         for account in Account::ALL {
@@ -275,7 +275,9 @@ impl Shared {
             )
             .set(remaining_bytes as f64);
         }
-        let saved = lock(&self.state_files)
+        let saved = self
+            .state_files
+            .lock()
             .get(EGRESS_STATE_FILE)
             .cloned()
             .flatten();
@@ -292,10 +294,12 @@ impl Shared {
     /// Charges a background read. The first one after an upload verifies it, and is free.
     async fn charge(&self, account: Account, id: ShardId, bytes: u64) -> Result<(), Error> {
         self.require_access().await?;
-        if account == Account::Repair && lock(&self.index).take_read_back(id) {
+        if account == Account::Repair && self.index.lock().take_read_back(id) {
             return Ok(());
         }
-        let is_allowed = lock(&self.egress)
+        let is_allowed = self
+            .egress
+            .lock()
             .as_mut()
             .is_some_and(|usage| usage.charge(account, bytes, &self.options, self.env.wall()));
         if is_allowed {
@@ -316,7 +320,7 @@ impl Shared {
     }
 
     async fn load_state(&self, name: &'static str) -> Result<Option<Vec<u8>>, Failure> {
-        if let Some(cached) = lock(&self.state_files).get(name) {
+        if let Some(cached) = self.state_files.lock().get(name) {
             return Ok(cached.clone());
         }
         let object = format::state_name(name);
@@ -327,7 +331,7 @@ impl Shared {
             Err(failure) if failure.kind == FailureKind::NotFound => None,
             Err(failure) => return Err(failure),
         };
-        Ok(lock(&self.state_files).entry(name).or_insert(value).clone())
+        Ok(self.state_files.lock().entry(name).or_insert(value).clone())
     }
 
     async fn save_state(&self, name: &'static str, value: Vec<u8>) -> Result<(), Error> {
@@ -336,14 +340,14 @@ impl Shared {
         let content = format::encrypt(&self.key, &object, self.id, &value);
         let saved = self.client.put(&object, vec![content.into()]).await;
         saved.map_err(|failure| self.request_error(&failure))?;
-        lock(&self.state_files).insert(name, Some(value));
+        self.state_files.lock().insert(name, Some(value));
         Ok(())
     }
 
     fn forget(&self, id: ShardId) -> bool {
-        lock(&self.archived).remove(&id);
-        lock(&self.headers).retain(|header| header.id != id);
-        lock(&self.index).remove(id)
+        self.archived.lock().remove(&id);
+        self.headers.lock().retain(|header| header.id != id);
+        self.index.lock().remove(id)
     }
 
     /// Converts the failure of a request for a shard.
@@ -356,7 +360,7 @@ impl Shared {
                 }
                 if self.forget(id) {
                     // Whatever deleted this object may have deleted others.
-                    lock(&self.index).is_outdated = true;
+                    self.index.lock().is_outdated = true;
                 }
                 Error::NotFound {
                     shard: id,
@@ -370,19 +374,19 @@ impl Shared {
             | FailureKind::VolumeMissing
             | FailureKind::Foreign => self.request_error(&failure),
             FailureKind::Unsupported => {
-                lock(&self.archived).insert(id);
+                self.archived.lock().insert(id);
                 self.request_error(&failure)
             }
         }
     }
 
     async fn object_bytes(&self, id: ShardId) -> Result<u64, Error> {
-        let known = lock(&self.index).object_bytes(id);
+        let known = self.index.lock().object_bytes(id);
         let size_bytes = match known {
             Some(size_bytes) => size_bytes,
             None => match self.client.head(&format::shard_name(id)).await {
                 Ok(info) => {
-                    lock(&self.index).insert(id, &info, false);
+                    self.index.lock().insert(id, &info, false);
                     info.size_bytes
                 }
                 Err(failure) => return Err(self.read_error(id, failure).await),
@@ -400,7 +404,7 @@ impl Shared {
         }
         match self.client.get(&format::shard_name(id), Some(range)).await {
             Ok(bytes) => {
-                lock(&self.archived).remove(&id);
+                self.archived.lock().remove(&id);
                 Ok(bytes)
             }
             Err(failure) => Err(self.read_error(id, failure).await),
@@ -416,7 +420,7 @@ impl Shared {
         let (_, header) = format::decode_trailer(&self.key, id, tail, object_bytes)
             .filter(|(volume, _)| *volume == self.id)
             .ok_or_else(|| self.corrupt(id, 0))?;
-        let mut headers = lock(&self.headers);
+        let mut headers = self.headers.lock();
         headers.retain(|cached| cached.id != id);
         if headers.len() >= CACHED_HEADERS_MAX {
             headers.pop_front();
@@ -448,7 +452,9 @@ impl Shared {
             self.charge(account, id, end - start).await?;
         }
         let tail_start = object_bytes.saturating_sub(TRAILER_BYTES_MAX);
-        let cached = lock(&self.headers)
+        let cached = self
+            .headers
+            .lock()
             .iter()
             .rev()
             .find(|header| header.id == id)
@@ -503,7 +509,7 @@ impl Shared {
     fn free_bytes(&self) -> u64 {
         self.options
             .capacity_bytes
-            .saturating_sub(lock(&self.index).used_bytes())
+            .saturating_sub(self.index.lock().used_bytes())
     }
 
     fn reserve_bytes(&self, purpose: Purpose) -> u64 {
@@ -515,8 +521,8 @@ impl Shared {
 
     /// Returns the header of a shard that is about to be written, if an intact one is stored.
     async fn stored_header(&self, id: ShardId) -> Result<Option<ShardHeader>, Error> {
-        let is_listed = lock(&self.index).object_bytes(id).is_some();
-        if !is_listed && lock(&self.listed_at).is_some() {
+        let is_listed = self.index.lock().object_bytes(id).is_some();
+        if !is_listed && self.listed_at.lock().is_some() {
             return Ok(None);
         }
         match self.read(id, 0..0, None).await {
@@ -536,7 +542,7 @@ impl Shared {
         check_shard_data(&header, &data)
             .map_err(|reason| Error::Malformed { shard: id, reason })?;
         self.require_access().await?;
-        let deletion_ends_at = lock(&self.pending_deletions).get(&id).copied();
+        let deletion_ends_at = self.pending_deletions.lock().get(&id).copied();
         if deletion_ends_at.is_some_and(|ends_at| self.env.now().0 < ends_at) {
             let reason = format!("an earlier deletion of shard {id} may still take effect");
             return Err(self.error(ErrorCode::VolumeBusy, reason));
@@ -567,7 +573,7 @@ impl Shared {
         };
         let free_bytes = self.free_bytes();
         let reserve_bytes = self.reserve_bytes(purpose);
-        let replaced_bytes = lock(&self.index).object_bytes(id).unwrap_or(0);
+        let replaced_bytes = self.index.lock().object_bytes(id).unwrap_or(0);
         if free_bytes.saturating_add(replaced_bytes) < reserve_bytes + data.len() as u64 {
             return Err(Error::Full {
                 volume: self.id,
@@ -581,8 +587,8 @@ impl Shared {
             .put(&format::shard_name(id), vec![data, trailer])
             .await;
         let info = uploaded.map_err(|failure| self.request_error(&failure))?;
-        lock(&self.headers).retain(|cached| cached.id != id);
-        lock(&self.index).insert(id, &info, true);
+        self.headers.lock().retain(|cached| cached.id != id);
+        self.index.lock().insert(id, &info, true);
         Ok(DurableShard {
             id,
             volume: self.id,
@@ -596,7 +602,7 @@ impl Shared {
         self.require_access().await?;
         let now = self.env.now().0;
         let is_first_attempt = {
-            let mut pending = lock(&self.pending_deletions);
+            let mut pending = self.pending_deletions.lock();
             pending.retain(|_, ends_at| now < *ends_at);
             pending
                 .insert(id, now + self.options.request_timeout + SIGNATURE_LIFETIME)
@@ -607,7 +613,7 @@ impl Shared {
             .as_ref()
             .is_err_and(|failure| failure.kind == FailureKind::Unreachable);
         if is_first_attempt && !may_take_effect {
-            lock(&self.pending_deletions).remove(&id);
+            self.pending_deletions.lock().remove(&id);
         }
         deleted.map_err(|failure| self.request_error(&failure))?;
         Ok(self.forget(id))
@@ -617,11 +623,11 @@ impl Shared {
     async fn relist(&self) -> Result<Vec<ShardId>, Failure> {
         let started_at = self.env.now().0;
         self.check_access().await?;
-        lock(&self.index).is_outdated = false;
+        self.index.lock().is_outdated = false;
         let mut after_name: Option<String> = None;
         let mut after_id = None;
         loop {
-            let requested_at = lock(&self.index).begin_page();
+            let requested_at = self.index.lock().begin_page();
             let objects = self
                 .client
                 .list(SHARD_DIRECTORY, after_name.as_deref())
@@ -638,11 +644,11 @@ impl Shared {
                 .collect();
             // A page that has only unrelated objects does not end the listing.
             if last_name.is_none() || !page.is_empty() {
-                lock(&self.index).merge_page(requested_at, after_id, &page);
+                self.index.lock().merge_page(requested_at, after_id, &page);
             }
             if last_name.is_none() {
-                *lock(&self.listed_at) = Some(started_at);
-                return Ok(std::mem::take(&mut lock(&self.index).altered));
+                *self.listed_at.lock() = Some(started_at);
+                return Ok(std::mem::take(&mut self.index.lock().altered));
             }
             after_name = last_name;
             after_id = page.last_key_value().map(|(id, _)| *id).or(after_id);
@@ -723,9 +729,9 @@ impl ShardVolume for ObjectVolume {
         limit: usize,
     ) -> BoxFuture<'static, Result<Vec<ShardId>, Error>> {
         let shared = &self.0;
-        let listed_at = *lock(&shared.listed_at);
+        let listed_at = *shared.listed_at.lock();
         let result = match listed_at {
-            Some(_) => Ok(lock(&shared.index).list(after, limit)),
+            Some(_) => Ok(shared.index.lock().list(after, limit)),
             None => Err(shared.error(ErrorCode::VolumeBusy, "it has not been listed yet")),
         };
         Box::pin(std::future::ready(result))
@@ -734,11 +740,11 @@ impl ShardVolume for ObjectVolume {
     fn refresh_index(&self, is_required: bool) -> BoxFuture<'static, Result<Vec<ShardId>, Error>> {
         let shared = self.0.clone();
         Box::pin(async move {
-            let listed_at = *lock(&shared.listed_at);
+            let listed_at = *shared.listed_at.lock();
             let is_recent = listed_at.is_some_and(|listed_at| {
                 shared.env.now().0 < listed_at + shared.options.list_interval
             });
-            if is_recent && !is_required && !lock(&shared.index).is_outdated {
+            if is_recent && !is_required && !shared.index.lock().is_outdated {
                 return Ok(Vec::new());
             }
             shared
@@ -749,11 +755,11 @@ impl ShardVolume for ObjectVolume {
     }
 
     fn stored_bytes(&self, id: ShardId) -> Option<u64> {
-        lock(&self.0.index).object_bytes(id)
+        self.0.index.lock().object_bytes(id)
     }
 
     fn shards_of(&self, write_id: WriteId) -> Vec<ShardId> {
-        lock(&self.0.index).shards_of(write_id)
+        self.0.index.lock().shards_of(write_id)
     }
 
     fn load_state_file(
@@ -816,7 +822,7 @@ impl ShardVolume for ObjectVolume {
             },
         };
         let free_bytes = shared.free_bytes();
-        let index = lock(&shared.index);
+        let index = shared.index.lock();
         VolumeStatus {
             path: String::new(),
             volume: shared.id,
@@ -848,7 +854,7 @@ impl ShardVolume for ObjectVolume {
     }
 
     fn warnings(&self) -> Vec<Warning> {
-        let archived_count = lock(&self.0.archived).len();
+        let archived_count = self.0.archived.lock().len();
         self.0
             .client
             .condition()

@@ -4,11 +4,7 @@
 //!
 //! Only the leader builds a report, because only it receives the free space of all volumes.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use metrics::gauge;
 use pacsvault_catalog::{packs, repair, tenant_usage, usage_history};
@@ -25,6 +21,7 @@ use pacsvault_ports::{
     env::{SharedEnv, tick},
     peer::{Peer, PeerExt, RequestError},
 };
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     catalog_reader::CatalogReader,
@@ -151,7 +148,7 @@ impl CapacityMonitor {
     }
 
     fn latest(&self) -> MutexGuard<'_, Option<(Duration, v1::CapacityReport)>> {
-        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
+        self.latest.lock()
     }
 
     async fn record_usage(&self) -> Result<(), RequestError> {

@@ -8,7 +8,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -22,6 +22,7 @@ use pacsvault_model::{
 };
 use pacsvault_planner::liveness::Liveness;
 use pacsvault_ports::env::SharedEnv;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, futures::Notified};
 
 use crate::{pass::CatalogSurvey, task_queue::TaskQueue, telemetry};
@@ -158,6 +159,6 @@ impl Leadership {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<LeaderState>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }

@@ -11,7 +11,7 @@
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -24,6 +24,7 @@ use pacsvault_ports::{
     env::{SharedEnv, blocking, tick},
     peer::{Peer, PeerExt, RequestError},
 };
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     catalog_reader::catalog_read_failed,
@@ -312,7 +313,7 @@ impl Scheduler {
     }
 
     fn lock_finished(&self) -> MutexGuard<'_, FinishedTasks> {
-        self.finished.lock().unwrap_or_else(PoisonError::into_inner)
+        self.finished.lock()
     }
 
     /// Assigns queued tasks to the workers that have capacity.

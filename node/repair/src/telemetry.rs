@@ -7,17 +7,14 @@
 //! - A node resets the leader's gauges to 0 when it loses leadership, so that stale values are not
 //!   mistaken for current ones.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use metrics::{counter, gauge};
 use pacsvault_model::{
     health::{Cause, RedundancyMargin, report::RepairOutcome},
     layout::NodeState,
 };
+use parking_lot::Mutex;
 
 use crate::{pass::CatalogSurvey, task_queue::TaskQueue};
 
@@ -66,9 +63,7 @@ fn reset_leader_gauges() {
 /// Exports `states`, and resets the gauge of every other previously exported member to 0, which is
 /// not a valid state.
 fn set_member_states(states: impl Iterator<Item = (String, NodeState)>) {
-    let mut exported = EXPORTED_MEMBERS
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner);
+    let mut exported = EXPORTED_MEMBERS.lock();
     let mut stale = std::mem::take(&mut *exported);
     for (name, state) in states {
         gauge!("pacsvault_member_state", "member" => name.clone()).set(f64::from(state as u8));

@@ -32,7 +32,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -55,6 +55,7 @@ use pacsvault_ports::{
     env::{SharedEnv, blocking},
     peer::{Class, ErrorCode, Freshness, Peer, PeerExt, PutShard, RequestError, Target},
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OnceCell, Semaphore, SemaphorePermit};
 
 use crate::{
@@ -226,14 +227,12 @@ impl Worker {
     }
 
     fn active_stripes(&self) -> MutexGuard<'_, BTreeSet<StripeKey>> {
-        self.active_stripes
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.active_stripes.lock()
     }
 
     fn governor(&self) -> MutexGuard<'_, Governor> {
         let rate_limit = self.replica.config().healing.repair_rate.0;
-        let mut governor = self.governor.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut governor = self.governor.lock();
         governor.rate_limit = rate_limit;
         governor
     }
@@ -399,7 +398,7 @@ impl Worker {
     }
 
     fn coder(&self, code: Code) -> Coder {
-        let mut coders = self.coders.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut coders = self.coders.lock();
         coders
             .entry(code)
             .or_insert_with(|| Coder::new(code))

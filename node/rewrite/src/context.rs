@@ -1,10 +1,6 @@
 //! The dependencies of the rewrite engine, and its access to the catalog.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use pacsvault_keys::Keys;
 use pacsvault_model::{
@@ -162,8 +158,4 @@ impl TaskOutcome {
 pub(crate) fn catalog_read_failed(error: catalog::Error) -> RequestError {
     let text = format!("cannot read the catalog on this node: {error}");
     RequestError::new(Class::Bug, ErrorCode::CatalogReadFailed, text)
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -2,10 +2,7 @@
 //!
 //! While there is no work, an iteration reads a few rows and sends no request.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::future::join_all;
@@ -21,10 +18,11 @@ use pacsvault_ports::{
     env::timeout,
     peer::{Class, ErrorCode, PeerExt, RequestError, Warning},
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::{
-    context::{RewriterParts, TaskError, TaskOutcome, lock},
+    context::{RewriterParts, TaskError, TaskOutcome},
     reencode::{self, Listing},
     report::{self, QueueSummary},
     schedule::{Assignment, PackRequest, Schedule, Step},
@@ -478,6 +476,6 @@ impl Scheduler {
     }
 
     fn schedule(&self) -> MutexGuard<'_, Schedule> {
-        lock(&self.schedule)
+        self.schedule.lock()
     }
 }

@@ -8,11 +8,7 @@
 //! - At most one task runs at a time, which bounds the memory that rewriting uses.
 //! - A task is canceled when another task replaces it, or when the leader stops calling.
 
-use std::{
-    pin::pin,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures::{
     FutureExt,
@@ -30,9 +26,10 @@ use pacsvault_ports::{
     env::timeout,
     peer::{ErrorCode, RequestError, Warning},
 };
+use parking_lot::Mutex;
 
 use crate::{
-    context::{RewriterParts, TaskError, TaskOutcome, lock},
+    context::{RewriterParts, TaskError, TaskOutcome},
     pacing::{Pacer, REPAIR_LOAD_PERCENT, spare_duty_percent},
     reencode,
     verify_task::{self, Verdict},
@@ -118,7 +115,7 @@ impl Worker {
     }
 
     pub(crate) fn warning(&self) -> Option<Warning> {
-        let (found_at, message) = lock(&self.last_invalid).clone()?;
+        let (found_at, message) = self.last_invalid.lock().clone()?;
         let action = "no data was lost, because the originals were kept; check the memory, the \
                       keyring and the integrity of both nodes; see docs/runbooks/packing.md";
         (self.parts.now() < found_at + self.parts.host.config().retry_after_max)
@@ -138,7 +135,7 @@ impl Worker {
             if let Some(result) = result {
                 outcome = result.unwrap_or_else(|_| TaskOutcome::failed("the task was canceled"));
             }
-            duty_percent = self.duty_percent(&lock(&task.control));
+            duty_percent = self.duty_percent(&task.control.lock());
         } else if !is_probe {
             outcome = TaskOutcome::failed("the task was interrupted");
         }
@@ -160,9 +157,9 @@ impl Worker {
     fn renew(self: &Arc<Self>, request: v1::RunRewriteTaskRequest) -> Option<CurrentTask> {
         let now = self.parts.now();
         let id = request.task_id;
-        let mut current = lock(&self.current);
+        let mut current = self.current.lock();
         if let Some(running) = current.as_ref().filter(|running| running.id == id) {
-            let mut control = lock(&running.control);
+            let mut control = running.control.lock();
             control.min_duty_percent = request.min_duty_percent;
             control.site_load_percent = request.site_load_percent;
             control.expires_at = now + LEASE;
@@ -196,7 +193,7 @@ impl Worker {
     ) {
         let lease_expiry = pin!(async {
             loop {
-                let remaining = lock(&control).expires_at.saturating_sub(self.parts.now());
+                let remaining = control.lock().expires_at.saturating_sub(self.parts.now());
                 if remaining.is_zero() {
                     return;
                 }
@@ -247,7 +244,7 @@ impl Worker {
             Verdict::Invalid(description) => {
                 tracing::error!(code = %ErrorCode::PackVerificationFailed, "{description}");
                 metrics::counter!("pacsvault_pack_verification_failures_total").increment(1);
-                *lock(&self.last_invalid) = Some((self.parts.now(), description.clone()));
+                *self.last_invalid.lock() = Some((self.parts.now(), description.clone()));
                 TaskOutcome::new(RewriteResult::Invalid, &description)
             }
         }
@@ -266,9 +263,9 @@ impl Worker {
 
     /// Sleeps for as long as the duty cycle requires after the work since the previous call.
     async fn rest(self: Arc<Self>, control: Arc<Mutex<Control>>) {
-        lock(&control).pacer.finish_step(self.parts.now());
+        control.lock().pacer.finish_step(self.parts.now());
         let next_rest = || {
-            let mut control = lock(&control);
+            let mut control = control.lock();
             let duty_percent = self.duty_percent(&control);
             control.pacer.next_rest(self.parts.now(), duty_percent)
         };

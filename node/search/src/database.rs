@@ -16,7 +16,7 @@ use std::{
     io,
     path::{Path, PathBuf},
     sync::{
-        Mutex, MutexGuard, Once, PoisonError,
+        Once,
         atomic::{AtomicBool, Ordering},
     },
     thread,
@@ -33,6 +33,7 @@ use pacsvault_dicom::{
 use pacsvault_keys::Secret;
 use pacsvault_model::ids::{Digest, LogIndex, Tenant, Uid};
 use pacsvault_ports::worker::pause_after;
+use parking_lot::{Mutex, MutexGuard};
 use rusqlite::{Connection, OpenFlags, OptionalExtension, params, params_from_iter, types::Value};
 
 use crate::{
@@ -162,7 +163,7 @@ impl Database {
     }
 
     pub fn writer(&self) -> MutexGuard<'_, Connection> {
-        self.writer.lock().unwrap_or_else(PoisonError::into_inner)
+        self.writer.lock()
     }
 
     /// Returns the state of the catalog that the database reflects, or `None` before the first
@@ -270,11 +271,7 @@ impl Database {
         &self,
         read: impl FnOnce(&mut Connection) -> Result<T, E>,
     ) -> Result<T, E> {
-        let idle = self
-            .readers
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .pop();
+        let idle = self.readers.lock().pop();
         let mut reader = match idle {
             Some(reader) => reader,
             None => connect(&self.path, &self.key_pragma, false)?,
@@ -285,7 +282,7 @@ impl Database {
             Some(move || Instant::now() > deadline),
         )?;
         let result = read(&mut reader);
-        let mut readers = self.readers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut readers = self.readers.lock();
         if result.is_ok() && readers.len() < READERS_MAX {
             readers.push(reader);
         }

@@ -5,7 +5,7 @@ use std::{
     io::{self, Write},
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -17,6 +17,7 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, RequestError, Warning},
     stall::StallDetector,
 };
+use parking_lot::{Mutex, MutexGuard};
 
 const PROBE_NAME: &str = "probe";
 /// The indexer is stalled if it has been behind without progress for this number of probes, which
@@ -127,7 +128,7 @@ impl SearchMonitor {
     }
 
     fn indexer(&self) -> MutexGuard<'_, IndexerProgress> {
-        self.indexer.lock().unwrap_or_else(PoisonError::into_inner)
+        self.indexer.lock()
     }
 }
 

@@ -7,11 +7,7 @@
 //!   displace a registered one.
 //! - A heartbeat enters the Raft log only if it changes the registry.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use pacsvault_catalog::{gateways, key_rotation};
 use pacsvault_model::{
@@ -26,6 +22,7 @@ use pacsvault_ports::{
     env::SharedEnv,
     peer::{Class, ErrorCode, Principal, RequestError, check_outcomes},
 };
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 
 use crate::slots::ReplicaSlot;
@@ -149,7 +146,7 @@ impl GatewayHeartbeats {
     }
 
     fn latest(&self) -> MutexGuard<'_, BTreeMap<GatewayName, Received>> {
-        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
+        self.latest.lock()
     }
 }
 

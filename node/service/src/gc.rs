@@ -61,7 +61,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -80,6 +80,7 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, Freshness, RequestError},
 };
 use pacsvault_repair::maintenance::pacing::{PASS_PAGE_PAUSE, pass_interval};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     queries::read_blocking,
@@ -332,7 +333,7 @@ impl GarbageCollector {
     }
 
     fn cursors(&self) -> MutexGuard<'_, BTreeMap<VolumeId, Cursor>> {
-        self.cursors.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cursors.lock()
     }
 
     fn interval(&self) -> Duration {

@@ -15,11 +15,7 @@
 //!
 //! The key `r VOLUME` has the [`Totals`] of a volume, and `r VOLUME WRITE STRIPE SHARD` has a [`Row`].
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use pacsvault_catalog::destruction::{Assessor, Effect};
 use pacsvault_consensus::history::History;
@@ -38,6 +34,7 @@ use pacsvault_ports::{
     peer::{ErrorCode, RequestError, Warning},
 };
 use pacsvault_volume::ShardVolume;
+use parking_lot::Mutex;
 
 use crate::{queries::read_blocking, slots::ReplicaSlot};
 
@@ -203,7 +200,7 @@ impl ReleasedShards {
     }
 
     pub(crate) fn retained_bytes(&self, volume: VolumeId) -> u64 {
-        let totals = lock(&self.totals);
+        let totals = self.totals.lock();
         totals
             .get(&volume)
             .map_or(0, |totals| totals.retained_bytes)
@@ -218,7 +215,7 @@ impl ReleasedShards {
             return Vec::new();
         };
         let now_millis = millis(history.now());
-        let totals = lock(&self.totals);
+        let totals = self.totals.lock();
         let is_active =
             |end: fn(&Totals) -> u64| totals.values().map(end).any(|end| now_millis < end);
         let destruction = |cause| {
@@ -264,9 +261,9 @@ impl ReleasedShards {
         let writer = self.writer.clone();
         let totals = self.totals.clone();
         read_blocking(&self.env, move || {
-            let _writer = lock(&writer);
+            let _writer = writer.lock();
             let result = ledger.update(work)?;
-            lock(&totals).insert(ledger.volume, ledger.totals);
+            totals.lock().insert(ledger.volume, ledger.totals);
             Ok(result)
         })
         .await
@@ -428,8 +425,4 @@ fn shard_of(key: &[u8]) -> Option<ShardId> {
 
 fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

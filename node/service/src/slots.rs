@@ -7,13 +7,14 @@
 //!   also finds the repair subsystems.
 //! - A slot is never emptied.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use pacsvault_consensus::Replica;
 use pacsvault_model::ids::NodeName;
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 use pacsvault_repair::{Healer, maintenance::Maintenance};
 use pacsvault_rewrite::Rewriter;
+use parking_lot::RwLock;
 
 /// The catalog replica, once this node is a member of a cluster.
 pub(crate) struct ReplicaSlot {
@@ -30,14 +31,11 @@ impl ReplicaSlot {
     }
 
     pub(crate) fn set(&self, replica: Arc<dyn Replica>) {
-        *self.replica.write().unwrap_or_else(PoisonError::into_inner) = Some(replica);
+        *self.replica.write() = Some(replica);
     }
 
     pub(crate) fn get(&self) -> Option<Arc<dyn Replica>> {
-        self.replica
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.replica.read().clone()
     }
 
     /// Returns the replica, or an error that explains how the node becomes a member.
@@ -77,36 +75,21 @@ impl RepairSlot {
         maintenance: Arc<Maintenance>,
         rewriter: Arc<Rewriter>,
     ) {
-        *self
-            .rewriter
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = Some(rewriter);
-        *self
-            .maintenance
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = Some(maintenance);
-        *self.healer.write().unwrap_or_else(PoisonError::into_inner) = Some(healer);
+        *self.rewriter.write() = Some(rewriter);
+        *self.maintenance.write() = Some(maintenance);
+        *self.healer.write() = Some(healer);
     }
 
     pub(crate) fn healer(&self) -> Option<Arc<Healer>> {
-        self.healer
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.healer.read().clone()
     }
 
     pub(crate) fn maintenance(&self) -> Option<Arc<Maintenance>> {
-        self.maintenance
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.maintenance.read().clone()
     }
 
     pub(crate) fn rewriter(&self) -> Option<Arc<Rewriter>> {
-        self.rewriter
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.rewriter.read().clone()
     }
 
     /// Returns the reasons for which re-encoding is delayed. Only the leader has any.

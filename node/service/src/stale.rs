@@ -50,12 +50,10 @@
 //! Each volume keeps at most [`WATCHED_MAX`] watches, in addition to those of the page being
 //! checked. Copies that do not fit wait for a later pass.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use pacsvault_model::{ids::WallMillis, limits::RELOCATE_WINDOW_MILLIS, shard::ShardId};
+use parking_lot::{Mutex, MutexGuard};
 
 /// The maximum number of stale copies that are watched per volume. Each takes 48 bytes.
 pub const WATCHED_MAX: usize = 100_000;
@@ -75,7 +73,7 @@ pub struct StaleCopyTracker(Mutex<TrackerState>);
 
 impl StaleCopyTracker {
     fn lock(&self) -> MutexGuard<'_, TrackerState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Ends the watch on `shard` (step 2). Must be called before a write of the shard reaches the

@@ -2,10 +2,11 @@
 //!
 //! Nothing is cached: every report queries its sources again.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use pacsvault_model::ids::{Digest, LogIndex, Term};
 use pacsvault_ports::peer::{NodeStatus, Warning};
+use parking_lot::RwLock;
 
 use crate::{
     identity::MemberIdentity,
@@ -49,19 +50,12 @@ impl StatusReporter {
 
     /// Adds a source to [`StatusReporter::warnings`].
     pub(crate) fn add_warning_source(&self, source: WarningSource) {
-        self.sources
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .push(source);
+        self.sources.write().push(source);
     }
 
     /// Returns the conditions that currently require an operator's attention.
     pub(crate) fn warnings(&self) -> Vec<Warning> {
-        let sources = self
-            .sources
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let sources = self.sources.read().clone();
         let replica = self.replica.get();
         let replica_warnings = replica.iter().flat_map(|running| {
             let status = running.status();

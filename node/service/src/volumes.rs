@@ -15,11 +15,7 @@
 //! - The status shown to operators combines the node's observations with the catalog: a fenced
 //!   volume is shown as fenced and without free space, even if its disk is working.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError, RwLock},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use pacsvault_model::{
     catalog::{Command, Outcome, Rejection},
@@ -32,6 +28,7 @@ use pacsvault_ports::{
     task,
 };
 use pacsvault_volume::ShardVolume;
+use parking_lot::{Mutex, RwLock};
 
 use crate::{
     released::ReleasedShards,
@@ -92,7 +89,6 @@ impl LocalVolumes {
         let volume = local.volume.clone();
         self.volumes
             .write()
-            .unwrap_or_else(PoisonError::into_inner)
             .insert(volume.id(), (local, Arc::default()));
         if let Some(maintenance) = self.repair.maintenance() {
             maintenance.add(volume);
@@ -105,28 +101,21 @@ impl LocalVolumes {
             maintenance.remove(id);
         }
         // Closing the files can block, so the lock is released first.
-        let _removed = self
-            .volumes
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(&id);
+        let _removed = self.volumes.write().remove(&id);
     }
 
     /// Sets the path that the status of a volume shows.
     pub fn set_path(&self, id: VolumeId, path: String) {
-        self.paths
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(id, path);
+        self.paths.lock().insert(id, path);
     }
 
     pub(crate) fn get(&self, id: VolumeId) -> Option<LocalVolume> {
-        let volumes = self.volumes.read().unwrap_or_else(PoisonError::into_inner);
+        let volumes = self.volumes.read();
         volumes.get(&id).map(|(local, _)| local.clone())
     }
 
     pub(crate) fn stale_tracker(&self, id: VolumeId) -> Option<Arc<StaleCopyTracker>> {
-        let volumes = self.volumes.read().unwrap_or_else(PoisonError::into_inner);
+        let volumes = self.volumes.read();
         volumes.get(&id).map(|(_, tracker)| tracker.clone())
     }
 
@@ -136,7 +125,7 @@ impl LocalVolumes {
 
     /// Returns a snapshot of the volumes.
     pub(crate) fn all(&self) -> BTreeMap<VolumeId, LocalVolume> {
-        let volumes = self.volumes.read().unwrap_or_else(PoisonError::into_inner);
+        let volumes = self.volumes.read();
         volumes
             .iter()
             .map(|(id, (local, _))| (*id, local.clone()))
@@ -235,13 +224,7 @@ impl LocalVolumes {
             state,
             reason,
             capacity_bytes: local_volume.capacity_bytes,
-            path: self
-                .paths
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .get(&id)
-                .cloned()
-                .unwrap_or_default(),
+            path: self.paths.lock().get(&id).cloned().unwrap_or_default(),
             scrub,
             ..status
         }
@@ -249,14 +232,8 @@ impl LocalVolumes {
 
     /// Allows a volume that failed in an earlier run of the process to accept writes again.
     pub(crate) fn clear_failure(&self, volume: VolumeId) {
-        self.previously_failed
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(&volume);
-        self.fencing
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(&volume);
+        self.previously_failed.write().remove(&volume);
+        self.fencing.lock().remove(&volume);
     }
 
     /// Returns warnings for volumes that are fenced, stalled, unmounted, or affected by a system
@@ -346,7 +323,6 @@ impl LocalVolumes {
     pub fn mark_previously_failed(self: &Arc<Self>, volume: VolumeId, reason: &str) {
         self.previously_failed
             .write()
-            .unwrap_or_else(PoisonError::into_inner)
             .insert(volume, reason.to_owned());
         self.fence(volume, reason);
     }
@@ -354,18 +330,14 @@ impl LocalVolumes {
     /// Returns the reason if `volume` failed in an earlier run of the process and has not been
     /// returned to service.
     pub(crate) fn previous_failure(&self, volume: VolumeId) -> Option<String> {
-        self.previously_failed
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(&volume)
-            .cloned()
+        self.previously_failed.read().get(&volume).cloned()
     }
 
     /// Starts a task that fences a failed volume through the Raft log, and retries until the
     /// outcome is final. Further calls for the same volume start no additional task.
     pub(crate) fn fence(self: &Arc<Self>, volume: VolumeId, reason: &str) {
         let is_first_request = {
-            let mut fencing = self.fencing.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut fencing = self.fencing.lock();
             fencing.insert(volume, reason.to_owned()).is_none()
         };
         if !is_first_request {

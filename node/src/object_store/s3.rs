@@ -7,7 +7,6 @@ use std::{
     fs,
     ops::Range,
     path::Path,
-    sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -18,6 +17,7 @@ use opendal::{ErrorKind, HttpTransporter, Metadata, Operator, services::S3};
 use opendal_http_transport_reqwest::ReqwestTransport;
 use pacsvault_object_volume::{Failure, FailureKind, ObjectInfo, ObjectStore};
 use pacsvault_ports::BoxFuture;
+use parking_lot::Mutex;
 
 use super::config::ObjectStoreConfig;
 
@@ -61,10 +61,7 @@ impl S3Store {
 
     /// Returns a client with the current content of the credential files.
     fn operator(&self) -> Result<Operator, Failure> {
-        let mut connection = self
-            .connection
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut connection = self.connection.lock();
         if let Some(current) = connection.as_ref()
             && current.checked_at.elapsed() < CREDENTIALS_INTERVAL
         {

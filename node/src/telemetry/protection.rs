@@ -8,10 +8,7 @@
 //!   succeeded.
 //! - A gauge is reset to 0 when this node loses leadership or when its backup job is retired.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
-};
+use std::collections::BTreeMap;
 
 use pacsvault_catalog::{backup::reports, conflicts, tenant_usage};
 use pacsvault_model::{
@@ -25,6 +22,7 @@ use pacsvault_model::{
 };
 use pacsvault_runtime::wall_now;
 use pacsvault_service::Node;
+use parking_lot::Mutex;
 
 /// The most entries of the review queue that are read for one scrape.
 const CONFLICT_ENTRIES_MAX: usize = 10_000;
@@ -40,9 +38,7 @@ static EXPORTED_GAUGES: Mutex<Gauges> = Mutex::new(BTreeMap::new());
 
 /// Updates the gauges from the current state of the catalog.
 pub fn update_gauges(node: &Node) {
-    let mut exported = EXPORTED_GAUGES
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner);
+    let mut exported = EXPORTED_GAUGES.lock();
     exported.values_mut().for_each(|value| *value = 0.0);
     exported.extend(gauges_if_leader(node).unwrap_or_default());
     for ((name, labels), value) in exported.iter() {

@@ -4,16 +4,14 @@
 //! replacement of damaged records, and finally compaction.
 //! Deletions are never rejected because of a reserve, since they need little space and free a lot.
 
-use std::sync::{
-    Mutex, PoisonError,
-    atomic::{AtomicU64, Ordering},
-};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use pacsvault_model::{
     health::SpaceLimits,
     limits::{INGEST_RESERVE_PERCENT, VOLUME_RESERVE_PERCENT},
 };
 use pacsvault_ports::disk::DiskSpace;
+use parking_lot::Mutex;
 
 use crate::{
     format::{SECTOR_BYTES, align},
@@ -82,18 +80,12 @@ impl Capacity {
     }
 
     pub(crate) fn record_disk_space(&self, space: DiskSpace) {
-        *self
-            .disk_space
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = Some(space);
+        *self.disk_space.lock() = Some(space);
     }
 
     /// Returns the limits on the use of the free space by client writes.
     pub(crate) fn limits(&self, reclaimable_bytes: u64) -> SpaceLimits {
-        let space = *self
-            .disk_space
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let space = *self.disk_space.lock();
         SpaceLimits {
             reserve_bytes: self.reserve_bytes(Purpose::Client),
             file_system: space.and_then(|space| space.file_system),

@@ -8,9 +8,10 @@
 //! be written, so it lists only records that are durable and final. It is written without that
 //! lock, so appends continue.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use pacsvault_ports::disk::Disk;
+use parking_lot::Mutex;
 
 use crate::{
     checkpoint::Checkpoint, error::Error, format::Identity, health::Health, index::Index,
@@ -65,7 +66,7 @@ impl Checkpointer {
     /// if it has grown by at least `unsaved_bytes` and by the multiple of its checkpoint size that
     /// `index` requires. Does nothing if another thread is replacing a file.
     pub(crate) fn save(&self, unsaved_bytes: u64) -> Result<(), Error> {
-        let Ok(_replace_guard) = self.replace_lock.try_lock() else {
+        let Some(_replace_guard) = self.replace_lock.try_lock() else {
             return Ok(());
         };
         while let Some(checkpoint) = self.next_checkpoint(unsaved_bytes)? {

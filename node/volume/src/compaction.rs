@@ -45,16 +45,14 @@
 //! very small (see `capacity`). Compaction in turn leaves a quarter of a segment free for
 //! deletions.
 
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{collections::VecDeque, sync::Arc};
 
 use pacsvault_model::{
     ids::{LogIndex, VolumeId},
     shard::ShardId,
 };
 use pacsvault_ports::disk::DiskFile;
+use parking_lot::Mutex;
 
 use crate::{
     capacity::Capacity,
@@ -202,7 +200,7 @@ impl Compactor {
     /// Copies about `bytes_max` bytes out of the source segment, first choosing a segment if
     /// necessary.
     pub(crate) fn step(&self, bytes_max: u64) -> Result<CompactionProgress, Error> {
-        let mut current_source = self.source.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current_source = self.source.lock();
         self.health.check_poison()?;
         let mut progress = CompactionProgress {
             freed_segments: self.io.recycler.reclaim()?,

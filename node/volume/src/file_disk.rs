@@ -21,12 +21,13 @@ use std::{
     num::NonZeroU64,
     os::unix::fs::{FileExt, MetadataExt},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
 };
 
 use bytes::Bytes;
 use pacsvault_ports::disk::{Disk, DiskFile, DiskSpace};
 use pacsvault_runtime::files::FileLock;
+use parking_lot::Mutex;
 use rustix::{
     fs::{Advice, AtFlags, Dir, FallocateFlags, FileType, Mode, OFlags},
     io::ReadWriteFlags,
@@ -280,12 +281,7 @@ impl OpenFile {
 
     /// Writes `parts` by copying them through an aligned buffer of `DIRECT_BYTES_MAX` bytes.
     fn write_direct(&self, direct: &File, mut offset: u64, parts: &[&[u8]]) -> io::Result<()> {
-        let pool = || {
-            self.shared
-                .buffers
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-        };
+        let pool = || self.shared.buffers.lock();
         let mut buffer = pool()
             .pop()
             .unwrap_or_else(|| vec![0; DIRECT_BYTES_MAX + DIRECT_ALIGN]);

@@ -12,11 +12,12 @@
 
 use std::{
     io,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
 };
 
 use pacsvault_model::{ids::VolumeId, shard::ShardId};
 use pacsvault_ports::disk::{Disk, DiskFile};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     crash,
@@ -191,6 +192,6 @@ impl Health {
     }
 
     fn lock_shortage(&self) -> MutexGuard<'_, Option<(ResourceShortage, String)>> {
-        self.shortage.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shortage.lock()
     }
 }

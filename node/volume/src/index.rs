@@ -18,7 +18,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
+    sync::Arc,
 };
 
 use pacsvault_model::{
@@ -26,6 +26,7 @@ use pacsvault_model::{
     shard::ShardId,
 };
 use pacsvault_ports::disk::DiskFile;
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use crate::{
     checkpoint::{Change, Changes, Checkpoint},
@@ -55,16 +56,16 @@ impl Index {
     }
 
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, IndexTable> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner)
+        self.0.read()
     }
 
     /// Locks the table for reading if that is possible without blocking.
     pub(crate) fn try_read(&self) -> Option<RwLockReadGuard<'_, IndexTable>> {
-        self.0.try_read().ok()
+        self.0.try_read()
     }
 
     pub(crate) fn write(&self) -> RwLockWriteGuard<'_, IndexTable> {
-        self.0.write().unwrap_or_else(PoisonError::into_inner)
+        self.0.write()
     }
 }
 

@@ -24,13 +24,11 @@
 //!   32+N    4 CRC32C of bytes 0..32+N
 //! ```
 
-use std::{
-    io,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{io, sync::Arc};
 
 use pacsvault_model::{checksum::crc32c, ids::VolumeId};
 use pacsvault_ports::disk::Disk;
+use parking_lot::Mutex;
 
 use crate::{
     atomic_file::{TEMP_SUFFIX, replace_file},
@@ -110,10 +108,7 @@ impl StateFiles {
             bytes.len() <= STATE_FILE_BYTES_MAX,
             "a state file must not exceed 64 KiB"
         );
-        let _replace_guard = self
-            .replace_lock
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _replace_guard = self.replace_lock.lock();
         self.health.check_poison()?;
         replace_file(&*self.disk, &format!("{name}{SUFFIX}"), &self.encode(bytes))
             .map_err(|error| self.health.record_error("save a state file", error))?;

@@ -10,7 +10,7 @@
 //! sync lock and the index lock. The file replacement lock serializes the saving of checkpoints and
 //! state files.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use pacsvault_model::{
@@ -23,6 +23,7 @@ use pacsvault_ports::{
     disk::Disk,
     peer::{ShardData, VolumeStatus},
 };
+use parking_lot::Mutex;
 
 use crate::{
     capacity::Capacity,

@@ -18,11 +18,7 @@
 //! This module does not depend on a particular async runtime. Jobs run through
 //! [`pacsvault_ports::env::Env::run_blocking`], which the simulator executes inline.
 
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::channel::oneshot;
@@ -39,6 +35,7 @@ use pacsvault_ports::{
     stall::StallDetector,
     task,
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Semaphore;
 
 use crate::{
@@ -143,7 +140,7 @@ impl Drop for JobSlot {
 
 impl Shared {
     fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queue.lock()
     }
 
     fn ensure_responsive(&self) -> Result<(), Error> {

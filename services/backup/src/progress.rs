@@ -1,11 +1,9 @@
 //! Tracks the progress and the problems of a long-running job.
 
-use std::sync::{
-    Mutex, PoisonError,
-    atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
-};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use pacsvault_model::ids::{ObjectKey, ObjectScope};
+use parking_lot::Mutex;
 
 /// The number of problems whose messages are retained. Further problems are only counted.
 const RETAINED_PROBLEMS_MAX: usize = 20;
@@ -46,10 +44,7 @@ pub struct JobProgress {
 impl JobProgress {
     /// Returns the number of problems and the first few of them.
     pub fn problems(&self) -> (u64, Vec<Problem>) {
-        self.problems
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.problems.lock().clone()
     }
 
     /// Records a problem whose message contains no name of a document, bucket or object.
@@ -86,7 +81,7 @@ impl JobProgress {
     }
 
     fn record(&self, problem: Problem) {
-        let (count, retained) = &mut *self.problems.lock().unwrap_or_else(PoisonError::into_inner);
+        let (count, retained) = &mut *self.problems.lock();
         *count += 1;
         if retained.len() < RETAINED_PROBLEMS_MAX {
             retained.push(problem);
@@ -95,7 +90,7 @@ impl JobProgress {
 
     /// Clears the problems before a retry.
     pub(crate) fn clear_problems(&self) {
-        *self.problems.lock().unwrap_or_else(PoisonError::into_inner) = Default::default();
+        *self.problems.lock() = Default::default();
     }
 
     /// Counts a version that was read completely.

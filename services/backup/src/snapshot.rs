@@ -8,11 +8,12 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     io::{self, Read},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     vec,
 };
 
 use bytes::{Buf, Bytes};
+use parking_lot::Mutex;
 use rustic_core::{
     DataId, FileType, TreeId,
     repofile::{BlobType, Node, SnapshotFile},
@@ -156,10 +157,7 @@ impl Snapshot {
     }
 
     fn load_tree(&self, id: TreeId) -> Result<DirEntries, Error> {
-        let mut cache = self
-            .dir_cache
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.dir_cache.lock();
         let position = cache.iter().position(|(cached_id, _)| *cached_id == id);
         let slot = position
             .and_then(|position| cache.remove(position))
@@ -179,7 +177,7 @@ impl Snapshot {
             cache.truncate(fitting.clamp(CACHED_DIRS_MIN, CACHED_DIRS_MAX));
         }
         drop(cache);
-        let mut cached = slot.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = slot.lock();
         if let Some(dir) = cached.as_ref() {
             return Ok(dir.clone());
         }

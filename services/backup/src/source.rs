@@ -13,7 +13,7 @@ use std::{
     io::{self, Cursor, Read},
     iter::Map,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
         mpsc::{self, IntoIter, Receiver, SyncSender},
     },
@@ -30,6 +30,7 @@ use pacsvault_client::{Client, read::ContentStream};
 use pacsvault_coordinator::GetQuery;
 use pacsvault_model::ids::{ObjectScope, VersionNumber};
 use pacsvault_ports::peer::{Class, ErrorCode, Freshness, RequestError};
+use parking_lot::Mutex;
 use rustic_core::{
     BackupOptions, ReadSource, ReadSourceEntry, RusticResult,
     repofile::{Metadata, Node, NodeType, SnapshotFile},
@@ -126,10 +127,7 @@ impl ClusterSource {
 
     /// Records that the snapshot lacks `version`.
     fn mark_omitted(&self, version: &Version) {
-        let mut scopes = self
-            .incomplete_scopes
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut scopes = self.incomplete_scopes.lock();
         let omitted = scopes
             .entry(ObjectScope::containing(&version.key))
             .or_default();
@@ -178,12 +176,7 @@ impl ClusterSource {
 
     /// Returns and clears the set of studies and buckets in which a file was skipped.
     pub fn take_incomplete_scopes(&self) -> BTreeMap<ObjectScope, Omitted> {
-        std::mem::take(
-            &mut self
-                .incomplete_scopes
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner),
-        )
+        std::mem::take(&mut self.incomplete_scopes.lock())
     }
 }
 
@@ -480,7 +473,7 @@ impl ReadSource for ChannelSource {
     }
 
     fn entries(&self) -> Self::Iter {
-        let receiver = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let receiver = self.0.lock().take();
         receiver
             .expect("the archiver requests the entries only once")
             .into_iter()

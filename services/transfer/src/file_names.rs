@@ -13,11 +13,11 @@ use std::{
     ffi::OsString,
     fs, io,
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError},
 };
 
 use pacsvault_model::ids::{Digest, ObjectKey, VersionNumber};
 use pacsvault_runtime::files::{IfExists, PendingFile, PublishError};
+use parking_lot::Mutex;
 
 /// The maximum length of a fallback name. It fits the most restrictive file system, eCryptfs, which
 /// allows 143 bytes.
@@ -101,10 +101,7 @@ impl FileNames {
         let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else {
             return Ok(false);
         };
-        let mut preexisting = self
-            .preexisting
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut preexisting = self.preexisting.lock();
         if !preexisting.contains_key(directory) {
             let list_path = if directory.as_os_str().is_empty() {
                 Path::new(".")

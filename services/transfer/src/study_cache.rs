@@ -9,11 +9,7 @@
 //! - A study is listed once for as long as it stays in the cache.
 //! - Patient attributes are compared but never reported.
 
-use std::{
-    collections::HashMap,
-    mem,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::HashMap, mem, sync::Arc};
 
 use pacsvault_client::Client;
 use pacsvault_dicom::Patient;
@@ -22,6 +18,7 @@ use pacsvault_model::{
     ids::{ObjectKey, ObjectLocation, Uid, VersionNumber},
 };
 use pacsvault_ports::peer::ListScope;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::OnceCell;
 
 /// The approximate capacity of the cache in objects, across all studies. It corresponds to about
@@ -82,7 +79,7 @@ impl StudyCache {
     }
 
     fn generations(&self) -> MutexGuard<'_, Generations> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -126,7 +123,7 @@ async fn load_study(client: &Client, study: &Uid) -> Arc<CachedStudy> {
 
 impl CachedStudy {
     fn state(&self) -> MutexGuard<'_, StudyState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn record_listed(&self, committed: &CommittedVersion) {

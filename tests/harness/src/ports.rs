@@ -14,10 +14,10 @@ use std::{
         linux::net::SocketAddrExt,
         unix::net::{SocketAddr, UnixDatagram},
     },
-    sync::{Mutex, PoisonError},
 };
 
 use anyhow::Context;
+use parking_lot::Mutex;
 
 const PORTS: RangeInclusive<u16> = 10_000..=65_000;
 
@@ -46,10 +46,7 @@ pub fn free_ports(count: usize) -> anyhow::Result<Vec<u16>> {
         .find_map(reserve_all);
     let (ports, reservations) =
         found.with_context(|| format!("there are no {count} consecutive free ports"))?;
-    RESERVATIONS
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .extend(reservations);
+    RESERVATIONS.lock().extend(reservations);
     Ok(ports)
 }
 

@@ -11,13 +11,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, MutexGuard, PoisonError},
     time::Instant,
 };
 
 use bytes::Bytes;
 use pacsvault_checker::{Call, CallResult, History, Operation};
 use pacsvault_model::ids::{Digest, LogIndex};
+use parking_lot::{Mutex, MutexGuard};
 
 /// Describes pseudorandom content that can be regenerated from its seed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,7 +102,7 @@ impl Default for Recorder {
 
 impl Recorder {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Returns the number of microseconds since the start of the run.

@@ -18,15 +18,13 @@
 mod reads;
 mod rows;
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use pacsvault_ports::kv::{
     Batch, Change, Checkpoint, CheckpointBuilder, CheckpointFile, CheckpointInstaller, Durability,
     InstallError, Kv, KvDirectory, KvError, RemovalCheck, RewriteError, Row, Rows,
 };
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::kv::reads::ReadCounter;
 pub use crate::kv::{reads::ReadCounts, rows::Content};
@@ -162,11 +160,7 @@ impl SimKvMedia {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Ignore poisoning. A panic under the lock is a simulator bug, but it leaves the state
-        // usable.
-        self.state
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner)
+        self.state.lock()
     }
 }
 
@@ -404,9 +398,7 @@ impl SimKvDirectory {
     }
 
     fn lock(&self) -> MutexGuard<'_, DirectoryState> {
-        self.state
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -11,10 +11,7 @@
 //! - An index may have entries from several terms, because deposed leaders leave uncommitted
 //!   entries. Any of them is accepted as authorization, which avoids false positives.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use pacsvault_consensus::log_store::decode_log_row;
 use pacsvault_model::{
@@ -31,6 +28,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::kv::{Batch, Change};
 use pacsvault_volume::format::{RECORD_MAGIC, Record, RecordBody, Tombstone};
+use parking_lot::{Mutex, MutexGuard};
 
 use self::packs::{Activation, PackHistory};
 
@@ -322,7 +320,7 @@ fn deleted_at(committed: &CommittedVersion) -> Option<LogIndex> {
 
 impl LogHistory {
     fn state(&self) -> MutexGuard<'_, HistoryState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Records the entries in a batch that a replica writes to its log.

@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -26,6 +26,7 @@ use pacsvault_ports::{
     env::SharedEnv,
     peer::{Class, Freshness, List, ListScope, Principal, RequestError, Target},
 };
+use parking_lot::{Mutex, MutexGuard};
 
 use super::observations::{OPERATIONS, Observations, Operation, Outcome};
 use crate::{
@@ -62,9 +63,7 @@ struct StoredObject {
 
 impl Traffic {
     fn acknowledged(&self) -> MutexGuard<'_, BTreeMap<u64, StoredObject>> {
-        self.acknowledged
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.acknowledged.lock()
     }
 
     fn acknowledged_numbers(&self) -> Vec<u64> {

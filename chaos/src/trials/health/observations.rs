@@ -2,11 +2,9 @@
 //!
 //! Each site has one client for each kind of operation, and a client runs one operation at a time.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::scenario::site_name;
 
@@ -42,7 +40,7 @@ pub(super) struct Observations(Mutex<Histories>);
 
 impl Observations {
     fn histories(&self) -> MutexGuard<'_, Histories> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn begin(&self, site: usize, operation: Operation, started_at: Duration) {

@@ -3,10 +3,7 @@
 //! The gateway runs the production coordinator and its detection of isolation, with their default
 //! settings.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use pacsvault_coordinator::{Coordinator, GetQuery, Options, isolation};
 use pacsvault_ports::{
@@ -14,6 +11,7 @@ use pacsvault_ports::{
     peer::{Principal, RequestError},
     trace_context::{Actor, TraceContext},
 };
+use parking_lot::{Mutex, MutexGuard};
 
 use super::studies::{INITIAL_INSTANCES, Instance, Ledger, Study};
 use crate::{
@@ -107,10 +105,7 @@ impl Gateway {
     }
 
     pub(super) fn ledger(&self) -> MutexGuard<'_, Ledger> {
-        self.host
-            .ledger
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.host.ledger.lock()
     }
 
     /// Writes an instance, and checks that a receipt had a quorum.

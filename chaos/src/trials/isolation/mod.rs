@@ -4,14 +4,11 @@
 //! in another site erases one of its cached studies and merges one of its patients. The trial
 //! replaces all phases of a run. `docs/internals/simulation.md` lists its invariants.
 
-use std::{
-    fmt::Display,
-    sync::{Arc, MutexGuard},
-    time::Duration,
-};
+use std::{fmt::Display, sync::Arc, time::Duration};
 
 use pacsvault_model::pack::is_member;
 use pacsvault_ports::peer::{Class, ErrorCode, Freshness};
+use parking_lot::MutexGuard;
 
 use self::{
     evidence::{check_audit_log, check_redundancy, find_remains, lookup},

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeSet,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -14,6 +14,7 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, PolicyFreshness, Request, RequestError},
     trace_context::{Actor, TraceContext, current_actor},
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 /// The situation of a coordinator that reaches only nodes without a quorum.
@@ -138,7 +139,7 @@ impl IsolationState {
     }
 
     fn history(&self) -> MutexGuard<'_, History> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+        self.history.lock()
     }
 }
 

@@ -1,10 +1,6 @@
 //! Discovers which nodes of the local site have a cache.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::{
     FutureExt,
@@ -22,6 +18,7 @@ use pacsvault_ports::{
     task,
     trace_context::TraceContext,
 };
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::cluster_state::rpc_target;
 
@@ -122,6 +119,6 @@ impl Directory {
     }
 
     fn entries(&self) -> MutexGuard<'_, BTreeMap<NodeId, Entry>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock()
     }
 }

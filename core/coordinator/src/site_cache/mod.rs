@@ -15,7 +15,7 @@ mod directory;
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -31,6 +31,7 @@ use pacsvault_ports::{
     peer::{ListCachedShards, OfferShards, Peer, PeerExt, ReportStudyUse, ShardData},
     trace_context::TraceContext,
 };
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use self::directory::Directory;
@@ -180,7 +181,9 @@ impl SiteCacheClient {
             match self.peer.invoke(&target, list, INVENTORY_DEADLINE).await {
                 Ok(inventory) => known.inventory = inventory,
                 Err(_) if self.env.now().0 >= now + INVENTORY_DEADLINE => {
-                    lock(&self.paused_until).insert(node.id, self.env.now().0 + TIMEOUT_PAUSE);
+                    self.paused_until
+                        .lock()
+                        .insert(node.id, self.env.now().0 + TIMEOUT_PAUSE);
                 }
                 Err(error) => tracing::debug!(code = %error.code, "cannot list cached shards"),
             }
@@ -244,12 +247,12 @@ impl SiteCacheClient {
     }
 
     fn is_suspect(&self, node: NodeId) -> bool {
-        let paused_until = lock(&self.paused_until).get(&node).copied();
+        let paused_until = self.paused_until.lock().get(&node).copied();
         paused_until.is_some_and(|until| self.env.now().0 < until) || self.links.is_down(node)
     }
 
     fn inventory(&self, study: &ObjectScope) -> SharedInventory {
-        let mut inventories = lock(&self.inventories);
+        let mut inventories = self.inventories.lock();
         if let Some((_, inventory)) = inventories.iter().rfind(|(known, _)| known == study) {
             return inventory.clone();
         }
@@ -290,7 +293,7 @@ impl SiteCacheClient {
 
     fn report(self: &Arc<Self>, report: ReportStudyUse) {
         let key = (report.study.clone(), report.stored);
-        let mut reports = lock(&self.reports);
+        let mut reports = self.reports.lock();
         if let Some(pending) = reports.get_mut(&key) {
             pending.hits += report.hits;
             pending.misses += report.misses;
@@ -304,8 +307,8 @@ impl SiteCacheClient {
 
     async fn send_report(self: Arc<Self>, key: (ObjectScope, bool)) {
         self.env.sleep(REPORT_DELAY).await;
-        let report = lock(&self.reports).remove(&key);
-        let layout = lock(&self.cluster_state).layout.clone();
+        let report = self.reports.lock().remove(&key);
+        let layout = self.cluster_state.lock().layout.clone();
         let (Some(report), Some((layout, _))) = (report, layout) else {
             return;
         };
@@ -322,8 +325,4 @@ impl SiteCacheClient {
 /// Returns the study of `key`. Objects in buckets are not cached.
 fn cacheable_study(key: &ObjectKey) -> Option<ObjectScope> {
     key.study().map(|_| ObjectScope::containing(key))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,9 +1,6 @@
 //! Tests that paused or slow clients delay only their own transfers.
 
-use std::{
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::future::try_join_all;
@@ -15,6 +12,7 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, RequestError},
 };
 use pacsvault_runtime::TokioEnv;
+use parking_lot::Mutex;
 
 use crate::support::{TestCluster, content, key};
 
@@ -149,13 +147,13 @@ struct ManualClock {
 
 impl ManualClock {
     fn advance(&self, time: Duration) {
-        *self.now.lock().expect("no panic") += time;
+        *self.now.lock() += time;
     }
 }
 
 impl Env for ManualClock {
     fn now(&self) -> MonoTime {
-        MonoTime(*self.now.lock().expect("no panic"))
+        MonoTime(*self.now.lock())
     }
 
     fn wall(&self) -> WallMillis {

@@ -6,10 +6,7 @@
 //! - At most [`HEARTBEAT_TIMEOUT`] / [`PAUSE_MIN`] heartbeats to one node are in flight.
 //! - No registration is sent after the deregistration.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use pacsvault_coordinator::{Coordinator, Operation};
@@ -23,6 +20,7 @@ use pacsvault_ports::{
     env::{MonoTime, SharedEnv, timeout},
     peer::{Class, ErrorCode, Peer, PeerExt, RequestError, Target, Warning},
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
 use super::readiness::{
@@ -252,7 +250,7 @@ impl GatewayMonitor {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn targets(&self) -> Vec<Target> {

@@ -2,7 +2,7 @@
 
 use std::{
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -20,6 +20,7 @@ use pacsvault_ports::{
     links::{Direction, Links},
     peer::{Peer, Reply, Request, RequestError, Target},
 };
+use parking_lot::Mutex;
 
 use crate::virtual_time::VirtualTime;
 
@@ -74,12 +75,12 @@ struct Network {
 
 impl Network {
     fn run_with(&self, link: Link, seconds: u64) {
-        *self.link.lock().expect("the lock is not poisoned") = link;
+        *self.link.lock() = link;
         self.time.run_for(seconds);
     }
 
     fn exchange(&self, request_bytes: u64, response_bytes: u64) -> BoxFuture<'static, ()> {
-        let link = *self.link.lock().expect("the lock is not poisoned");
+        let link = *self.link.lock();
         if request_bytes >= link.loss_threshold_bytes {
             return Box::pin(std::future::pending());
         }

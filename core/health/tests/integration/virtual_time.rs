@@ -2,7 +2,7 @@
 
 use std::{
     future::poll_fn,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::Arc,
     task::{Context, Poll, Waker},
     time::Duration,
 };
@@ -12,6 +12,7 @@ use pacsvault_ports::{
     BoxFuture,
     env::{Env, Job, MonoTime},
 };
+use parking_lot::{Mutex, MutexGuard};
 
 #[derive(Clone, Default)]
 pub struct VirtualTime(Arc<Mutex<State>>);
@@ -47,7 +48,7 @@ impl VirtualTime {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().expect("the lock is not poisoned")
+        self.0.lock()
     }
 }
 

@@ -11,9 +11,10 @@
 //! - A recycled buffer has length 0, so its previous content cannot be read.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 
 /// The maximum total capacity of the idle buffers in one pool. It fits the parity of eight 16 MiB
 /// stripes with 4+2, four with 2+2, or two with 3+3 (whose buffers are rounded up to 8 MiB).
@@ -72,10 +73,8 @@ impl Pool {
         }
     }
 
-    // Poisoning can be ignored. A panic under the lock can at worst miscount the idle bytes, and
-    // cannot give a buffer two owners.
     fn lock(&self) -> MutexGuard<'_, IdleBuffers> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

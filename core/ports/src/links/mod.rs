@@ -17,7 +17,6 @@ mod path;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
-    sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
@@ -26,6 +25,7 @@ use pacsvault_model::{
     layout::{Layout, Node, NodeState},
     wire::v1,
 };
+use parking_lot::{Mutex, MutexGuard};
 
 pub use self::{history::History, path::PROBE_BYTES_MAX};
 use self::{
@@ -401,7 +401,7 @@ impl Links {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

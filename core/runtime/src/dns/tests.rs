@@ -1,8 +1,10 @@
 use std::{
     future::{pending, ready},
     net::{IpAddr, Ipv4Addr},
-    sync::{Mutex, mpsc},
+    sync::mpsc,
 };
+
+use parking_lot::Mutex;
 
 use super::*;
 use crate::dns::cache::WORKERS_MAX;
@@ -17,7 +19,7 @@ async fn warm_cache() -> (Arc<Cache>, mpsc::Sender<SocketAddr>) {
     let (dns, answers) = mpsc::channel();
     let answers = Mutex::new(answers);
     let cache = Cache::new(move |_| {
-        let answer = answers.lock().expect("no worker has panicked").recv();
+        let answer = answers.lock().recv();
         Ok(vec![answer.map_err(io::Error::other)?])
     });
     let lookup = cache.look_up(NAME, Duration::MAX);

@@ -25,10 +25,10 @@ use std::{
     io::{self, Write},
     os::{fd::AsRawFd, unix::fs::PermissionsExt},
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError},
 };
 
 use pacsvault_ports::crash;
+use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags};
 use tempfile::{Builder, NamedTempFile, PersistError};
 
@@ -168,7 +168,7 @@ fn persist_new(file: NamedTempFile, path: &Path) -> Result<File, PersistError> {
 /// makes the two steps atomic within this process only.
 fn check_then_rename(file: NamedTempFile, path: &Path) -> Result<File, PersistError> {
     static RENAME_LOCK: Mutex<()> = Mutex::new(());
-    let _guard = RENAME_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    let _guard = RENAME_LOCK.lock();
     if fs::symlink_metadata(path).is_ok() {
         return Err(PersistError {
             error: io::ErrorKind::AlreadyExists.into(),

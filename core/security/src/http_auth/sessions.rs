@@ -10,14 +10,12 @@
 //! - A process remembers the last [`ENDED_SESSIONS_MAX`] sessions that it has ended. Other processes
 //!   do not learn of them.
 
-use std::{
-    collections::VecDeque,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::VecDeque;
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use pacsvault_model::ids::WallMillis;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::oidc::Tokens;
@@ -132,7 +130,7 @@ impl Sessions {
     }
 
     fn lock_ended(&self) -> MutexGuard<'_, VecDeque<u64>> {
-        self.ended.lock().unwrap_or_else(PoisonError::into_inner)
+        self.ended.lock()
     }
 }
 

@@ -1,13 +1,10 @@
 //! Limits the sign-in attempts of each client address.
 
-use std::{
-    collections::HashMap,
-    net::IpAddr,
-    sync::{Mutex, PoisonError},
-};
+use std::{collections::HashMap, net::IpAddr};
 
 use pacsvault_model::ids::WallMillis;
 use pacsvault_ports::client_network::client_network;
+use parking_lot::Mutex;
 
 /// The period for which attempts are counted, starting at the first attempt of an address.
 pub(super) const WINDOW_MS: u64 = 60_000;
@@ -59,7 +56,7 @@ impl Throttle {
         now: WallMillis,
     ) -> Result<(), Throttled> {
         let key = client_network(address);
-        let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut windows = self.windows.lock();
         match windows.get(&key) {
             Some(window) if now.0.abs_diff(window.started_at.0) >= WINDOW_MS => {
                 windows.remove(&key);
@@ -95,7 +92,7 @@ impl Throttle {
 
     /// Stops counting one attempt of `address`.
     pub(super) fn refund(&self, address: IpAddr) {
-        let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut windows = self.windows.lock();
         if let Some(window) = windows.get_mut(&client_network(address)) {
             window.count = window.count.saturating_sub(1);
         }
@@ -130,9 +127,6 @@ mod tests {
                 Ok(())
             );
         }
-        assert_eq!(
-            throttle.windows.lock().expect("a lock").len(),
-            ADDRESSES_MAX
-        );
+        assert_eq!(throttle.windows.lock().len(), ADDRESSES_MAX);
     }
 }

@@ -9,13 +9,10 @@
 //!   rejection. A client therefore cannot avoid the limit by disconnecting before the response.
 //! - This module never grants access. The cluster still verifies the token of every request.
 
-use std::{
-    collections::HashSet,
-    net::IpAddr,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::HashSet, net::IpAddr};
 
 use pacsvault_model::ids::WallMillis;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::throttle::{Attempt, Throttle, Throttled};
 
@@ -93,6 +90,6 @@ impl VerificationThrottle {
     }
 
     fn lock_accepted(&self) -> MutexGuard<'_, AcceptedTokens> {
-        self.accepted.lock().unwrap_or_else(PoisonError::into_inner)
+        self.accepted.lock()
     }
 }

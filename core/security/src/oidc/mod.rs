@@ -22,7 +22,7 @@ mod tests;
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, TryLockError,
+        Arc,
         atomic::{AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
@@ -42,6 +42,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 use pacsvault_runtime::http::{Body, Request};
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -344,9 +345,8 @@ impl Verifier {
             return Ok(person);
         }
         let last_fetch = match self.last_fetch.try_lock() {
-            Ok(last_fetch) => last_fetch,
-            Err(TryLockError::Poisoned(error)) => error.into_inner(),
-            Err(TryLockError::WouldBlock) => {
+            Some(last_fetch) => last_fetch,
+            None => {
                 // Another request is fetching the keys. Wait only if the old keys are insufficient.
                 let old_keys = self.cached_keys(oidc, KEYS_MAX_AGE);
                 if let Some(person) = verify_with_keys(oidc, token, &old_keys)? {
@@ -372,7 +372,7 @@ impl Verifier {
     /// Returns the cached keys if they were fetched for `oidc` less than `age_max` ago, and no keys
     /// otherwise.
     fn cached_keys(&self, oidc: &Oidc, age_max: Duration) -> SigningKeys {
-        let keys = self.keys.lock().unwrap_or_else(PoisonError::into_inner);
+        let keys = self.keys.lock();
         keys.as_ref()
             .filter(|(config, fetched_at, _)| config == oidc && fetched_at.elapsed() < age_max)
             .map(|(_, _, signing_keys)| signing_keys.clone())
@@ -382,11 +382,7 @@ impl Verifier {
     /// Waits until the fetch of another request has ended.
     fn wait_for_fetch(&self, oidc: &Oidc) -> Result<MutexGuard<'_, LastFetch>, RequestError> {
         let may_wait = self.waiter_count.fetch_add(1, Ordering::Relaxed) < FETCH_WAITERS_MAX;
-        let last_fetch = may_wait.then(|| {
-            self.last_fetch
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-        });
+        let last_fetch = may_wait.then(|| self.last_fetch.lock());
         self.waiter_count.fetch_sub(1, Ordering::Relaxed);
         last_fetch.ok_or_else(|| {
             provider_unavailable(&oidc.issuer, "its signing keys are still being fetched")
@@ -419,8 +415,7 @@ impl Verifier {
             let public_keys = keys
                 .filter(|key| key.family() != AlgorithmFamily::Hmac)
                 .collect();
-            *self.keys.lock().unwrap_or_else(PoisonError::into_inner) =
-                Some((oidc.clone(), Instant::now(), Arc::new(public_keys)));
+            *self.keys.lock() = Some((oidc.clone(), Instant::now(), Arc::new(public_keys)));
             Ok(())
         });
         *last_fetch = Some((oidc.clone(), Instant::now(), result.clone()));

@@ -60,12 +60,7 @@ impl Fixture {
     fn pop_request_text(&self) -> String {
         format!(
             "{:?}",
-            self.echo
-                .requests
-                .lock()
-                .expect("no panic")
-                .pop()
-                .expect("a request arrived")
+            self.echo.requests.lock().pop().expect("a request arrived")
         )
     }
 }
@@ -266,8 +261,7 @@ async fn generated_clients_can_call_admin_methods() {
         .expect("the proposal is accepted")
         .into_inner();
     assert_eq!(reply.outcomes.len(), 1);
-    let Some(Request::Propose(received)) = fixture.echo.requests.lock().expect("no panic").pop()
-    else {
+    let Some(Request::Propose(received)) = fixture.echo.requests.lock().pop() else {
         panic!("expected a Propose request")
     };
     assert_eq!(

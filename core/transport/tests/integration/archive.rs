@@ -5,7 +5,7 @@ use std::{
     collections::{BTreeMap, VecDeque},
     convert::Infallible,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
@@ -42,6 +42,7 @@ use pacsvault_proto::internal::v1::archive_client::ArchiveClient;
 use pacsvault_runtime::TokioEnv;
 use pacsvault_security::Role;
 use pacsvault_transport::{ThinArchive, ThinDownload, TonicPeer};
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -119,7 +120,7 @@ fn layout() -> Layout {
 
 impl FakeCluster {
     fn state(&self) -> MutexGuard<'_, ClusterState> {
-        self.state.lock().expect("no panic")
+        self.state.lock()
     }
 
     fn apply(&self, command: Command) -> Outcome {

@@ -371,7 +371,7 @@ async fn forwarded_request_with_unknown_principal_is_denied() {
         assert_eq!(status.code(), tonic::Code::PermissionDenied, "{principal}");
     }
     assert!(
-        echo.requests.lock().expect("no panic").is_empty(),
+        echo.requests.lock().is_empty(),
         "no request may reach the service"
     );
     admin

@@ -111,7 +111,7 @@ async fn oversized_error_message_is_truncated() {
         code: ErrorCode::InvalidArgument,
         message: "€".repeat(100_000),
     };
-    *fixture.echo.error.lock().expect("no panic") = Some(error);
+    *fixture.echo.error.lock() = Some(error);
     let request = Request::TransferLeader(TransferLeader { to: FAILING_NODE });
     let received = fixture
         .pki
@@ -173,14 +173,14 @@ async fn revoked_key_is_rejected_before_its_request_is_received() {
     let fixture = Fixture::start().await;
     let credentials = fixture.pki.credentials(Role::Node, "node-2");
     let key = key_digest(credentials.chain()).expect("a valid certificate");
-    *fixture.echo.revoked_key.lock().expect("no panic") = Some(key);
+    *fixture.echo.revoked_key.lock() = Some(key);
     let peer = TonicPeer::new(credentials);
     let error = fixture
         .call_status(&peer)
         .await
         .expect_err("the key is revoked");
     assert_eq!(error.code, ErrorCode::PermissionDenied);
-    assert!(fixture.echo.requests.lock().expect("no panic").is_empty());
+    assert!(fixture.echo.requests.lock().is_empty());
     let status = fixture
         .health_client(&peer)
         .check(HealthCheckRequest::default())
@@ -194,7 +194,7 @@ async fn revoked_key_cannot_take_the_connections_of_its_replacement() {
     let fixture = Fixture::start().await;
     let credentials = fixture.pki.credentials(Role::Node, "node-2");
     let key = key_digest(credentials.chain()).expect("a valid certificate");
-    *fixture.echo.revoked_key.lock().expect("no panic") = Some(key);
+    *fixture.echo.revoked_key.lock() = Some(key);
     let mut connected = Vec::new();
     for _ in 0..limits::REVOKED_CONNECTIONS_MAX + 4 {
         let peer = TonicPeer::new(credentials.clone());

@@ -73,12 +73,7 @@ impl Fixture {
     }
 
     fn pop_request(&self) -> Request {
-        self.echo
-            .requests
-            .lock()
-            .expect("no panic")
-            .pop()
-            .expect("a request arrived")
+        self.echo.requests.lock().pop().expect("a request arrived")
     }
 }
 
@@ -124,7 +119,7 @@ async fn shards_of_any_size_travel_unchanged() {
         assert_eq!(shard.header.id.shard, ShardIndex(5));
     }
     assert_eq!(
-        fixture.echo.callers.lock().expect("no panic")[0],
+        fixture.echo.callers.lock()[0],
         Principal::Node("node-2".parse().expect("a name"))
     );
 }
@@ -335,7 +330,7 @@ async fn errors_arrive_unchanged() {
             ErrorCode::VolumeFull,
             "volume 7 is full (97 %): add a disk — größer",
         );
-        *fixture.echo.error.lock().expect("no panic") = Some(error.clone());
+        *fixture.echo.error.lock() = Some(error.clone());
         let received = fixture
             .call(Request::TransferLeader(TransferLeader { to: FAILING_NODE }))
             .await

@@ -13,7 +13,7 @@
 
 use std::{
     collections::{HashMap, HashSet},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -25,6 +25,7 @@ use pacsvault_model::ids::{ObjectKey, Tenant, WallMillis};
 use pacsvault_net::budget;
 use pacsvault_ports::peer::{Class, RequestError};
 use pacsvault_runtime::wall_now;
+use parking_lot::Mutex;
 
 use super::{
     queue::{self, Entry, PENDING_MAX, PushError},
@@ -279,7 +280,7 @@ impl Reporter {
     }
 
     fn locks_of(&self, peer: &Peer) -> Arc<PeerLocks> {
-        let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.locks.lock();
         locks.entry(peer.ae_title.clone()).or_default().clone()
     }
 }

@@ -3,12 +3,7 @@
 //! The Move Originator attributes are optional and are not unique across associations, so an
 //! instance is assigned by the Study Instance UID in its data set.
 
-use std::{
-    collections::HashSet,
-    io,
-    sync::{Arc, Mutex, MutexGuard},
-    time::Duration,
-};
+use std::{collections::HashSet, io, sync::Arc, time::Duration};
 
 use futures::{StreamExt, future::BoxFuture};
 use pacsvault_dicom::{part10::FileMeta, tags};
@@ -16,11 +11,11 @@ use pacsvault_dimse::{
     association::{DimseRequest, Service},
     command::{field, status},
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
     file::{PeekedFile, prepend, with_stall_limit},
-    lock,
     query::is_uid,
     retrieval::{AnnouncedSop, IncomingInstance, Part, Selection},
 };
@@ -68,7 +63,7 @@ impl Router {
     }
 
     fn open_routes(&self) -> MutexGuard<'_, Vec<Route>> {
-        let mut routes = lock(&self.routes);
+        let mut routes = self.routes.lock();
         routes.retain(|route| !route.deliveries.is_closed());
         routes
     }

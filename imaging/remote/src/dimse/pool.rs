@@ -7,20 +7,21 @@
 //! - An association is reused only after its last request has received a final response.
 
 use std::{
-    sync::{Arc, Mutex, OnceLock},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use pacsvault_dicom::ae_title::validate_ae_title;
 use pacsvault_dimse::connect::Destination;
 use pacsvault_ports::task;
+use parking_lot::Mutex;
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep},
 };
 
 use super::{contexts::Contexts, session::Session};
-use crate::{error::RemoteError, lock, settings::DimseSettings};
+use crate::{error::RemoteError, settings::DimseSettings};
 
 /// The idle time after which an association is released, and the interval of that check.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -78,7 +79,7 @@ impl Pool {
     }
 
     pub fn put_back(&self, session: Session) {
-        lock(&self.idle).push(IdleSession {
+        self.idle.lock().push(IdleSession {
             session,
             since: Instant::now(),
         });
@@ -101,7 +102,7 @@ impl Pool {
 
     /// Removes an idle association that covers `contexts`, or otherwise the oldest one.
     fn take_idle(&self, contexts: &Contexts) -> Option<Session> {
-        let mut idle = lock(&self.idle);
+        let mut idle = self.idle.lock();
         idle.retain(|entry| entry.session.association().is_open());
         if idle.is_empty() {
             return None;
@@ -114,7 +115,8 @@ impl Pool {
 }
 
 async fn release_older_than(idle: &Mutex<Vec<IdleSession>>, age: Duration) {
-    let expired: Vec<IdleSession> = lock(idle)
+    let expired: Vec<IdleSession> = idle
+        .lock()
         .extract_if(.., |entry| entry.since.elapsed() >= age)
         .collect();
     for entry in expired {

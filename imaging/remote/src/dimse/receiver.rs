@@ -10,7 +10,7 @@ use std::{
     future::pending,
     io,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::Duration,
 };
 
@@ -24,6 +24,7 @@ use pacsvault_dimse::{
 };
 use pacsvault_net::{limiter::PENDING_TIMEOUT, tls};
 use pacsvault_ports::task;
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
     net::{TcpListener, TcpStream, lookup_host},
@@ -33,7 +34,7 @@ use tokio::{
 use tokio_rustls::TlsAcceptor;
 
 use super::{contexts::select_syntax, incoming::Router};
-use crate::{error::RemoteError, lock, query::is_uid, settings::DimseSettings};
+use crate::{error::RemoteError, query::is_uid, settings::DimseSettings};
 
 /// Further connections wait in the backlog of the listener.
 const CONNECTIONS_MAX: usize = 64;
@@ -102,7 +103,7 @@ impl Receiver {
     /// Describes the last connection that failed since an association was accepted. The status of
     /// a C-MOVE does not say why the archive could not connect.
     pub fn last_failure(&self) -> Option<String> {
-        lock(&self.acceptor.last_failure).clone()
+        self.acceptor.last_failure.lock().clone()
     }
 }
 
@@ -134,7 +135,7 @@ impl Acceptor {
 
     fn record_failure(&self, address: IpAddr, cause: &str) {
         tracing::debug!(%address, cause, "a connection to the C-MOVE receiver failed");
-        *lock(&self.last_failure) = Some(format!("a connection from {address} failed: {cause}"));
+        *self.last_failure.lock() = Some(format!("a connection from {address} failed: {cause}"));
     }
 
     async fn serve_connection(&self, stream: TcpStream) -> io::Result<()> {
@@ -168,7 +169,7 @@ impl Acceptor {
         }
         let (acceptance, contexts) = negotiate(&request);
         write_pdu(&mut writer, &acceptance.encode()).await?;
-        *lock(&self.last_failure) = None;
+        *self.last_failure.lock() = None;
         let association = Association::new(
             request.calling_ae_title,
             request.called_ae_title,

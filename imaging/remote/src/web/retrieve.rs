@@ -1,21 +1,17 @@
 //! WADO-RS (`SPEC: PS3.18 §10.4`).
 
-use std::{
-    io,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{io, sync::Arc, time::Duration};
 
 use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_net::multipart_reader::{MultipartReader, parse_boundary};
 use pacsvault_ports::file_stream::FileStream;
+use parking_lot::Mutex;
 use reqwest::{Response, StatusCode, header::CONTENT_TYPE};
 
 use super::http::{HttpClient, body_stream, status_error};
 use crate::{
     error::{RemoteError, Status, run_step},
     file::with_stall_limit,
-    lock,
     retrieval::{IncomingInstance, InstanceSink, RetrieveSummary, Selection, SinkError},
 };
 
@@ -96,7 +92,7 @@ fn invalid_body() -> io::Error {
 }
 
 fn shared_reader(part: Arc<Mutex<FileStream>>) -> FileStream {
-    stream::poll_fn(move |cx| lock(&part).poll_next_unpin(cx)).boxed()
+    stream::poll_fn(move |cx| part.lock().poll_next_unpin(cx)).boxed()
 }
 
 async fn discard(mut file: FileStream) -> io::Result<()> {

@@ -215,16 +215,13 @@ async fn limited_reads_are_bounded_by_bytes_but_never_empty() {
 
 struct DurabilitySpy {
     media: SimKvMedia,
-    calls: std::sync::Mutex<Vec<(u64, bool)>>,
+    calls: parking_lot::Mutex<Vec<(u64, bool)>>,
 }
 
 impl DurableState for DurabilitySpy {
     fn ensure_durable(&self, index: LogIndex) -> Result<(), KvError> {
         let log_is_nonempty = !self.media.content().is_empty();
-        self.calls
-            .lock()
-            .expect("no panic")
-            .push((index.0, log_is_nonempty));
+        self.calls.lock().push((index.0, log_is_nonempty));
         Ok(())
     }
 }
@@ -234,7 +231,7 @@ async fn entries_are_purged_only_after_state_is_durable() {
     let media = SimKvMedia::new();
     let spy = Arc::new(DurabilitySpy {
         media: media.clone(),
-        calls: std::sync::Mutex::default(),
+        calls: parking_lot::Mutex::default(),
     });
     let kv = media.open();
     let mut log =
@@ -250,7 +247,7 @@ async fn entries_are_purged_only_after_state_is_durable() {
     RaftLogStorage::<TestTypes>::save_vote(&mut log, &vote(1, 1))
         .await
         .expect("saved");
-    assert_eq!(*spy.calls.lock().expect("no panic"), vec![(9, true)]);
+    assert_eq!(*spy.calls.lock(), vec![(9, true)]);
     assert_eq!(kv.scan(b"e", b"f", 100).expect("readable").len(), 20);
     assert_eq!(read_indexes(&mut log, 0, 12).await, vec![10, 11]);
     media.crash(0);

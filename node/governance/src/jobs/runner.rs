@@ -5,12 +5,7 @@
 //! The runner keeps no progress of its own. It reads the next step from the catalog, and the catalog
 //! ignores a command for any other step.
 
-use std::{
-    collections::BTreeMap,
-    pin::pin,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
 use futures::channel::oneshot;
 use pacsvault_catalog::{history, jobs, retention};
@@ -32,6 +27,7 @@ use pacsvault_ports::{
     retry::RetryPolicy,
     worker::{self, Worker, WorkerState},
 };
+use parking_lot::Mutex;
 
 use super::{
     restore::{Comparison, IdentityChanges},
@@ -249,7 +245,7 @@ impl Runner {
         task: &job_task::Kind,
     ) -> Result<Option<v1::StepReport>, Error> {
         let progress = Mutex::new(v1::StepReport::default());
-        let lock = || progress.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = || progress.lock();
         let on_progress = |done_instances, total_instances| {
             *lock() = v1::StepReport {
                 done_instances,

@@ -13,11 +13,7 @@
 //!   shard as durable again without rewriting it.
 //! - If a suspect is dropped, the next read, reconciliation or scrub finds it again.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use metrics::counter;
 use pacsvault_catalog::objects;
@@ -33,6 +29,7 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, Freshness, RequestError, ShardVerification},
 };
 use pacsvault_volume::{Error, ShardVolume};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::volumes::{Eligibility, ManagedVolumes};
@@ -120,7 +117,7 @@ impl DamageReporter {
     }
 
     fn suspects(&self) -> MutexGuard<'_, BTreeSet<(VolumeId, ShardId)>> {
-        self.suspects.lock().unwrap_or_else(PoisonError::into_inner)
+        self.suspects.lock()
     }
 
     /// Schedules the verification of a shard that was unreadable or missing. Does nothing if the

@@ -20,11 +20,7 @@ mod volumes;
 
 pub use volumes::VolumeTrust;
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::{
     FutureExt,
@@ -40,6 +36,7 @@ use pacsvault_ports::{
     task,
 };
 use pacsvault_volume::ShardVolume;
+use parking_lot::Mutex;
 
 use self::{
     compaction::Compactor, damage::DamageReporter, reconcile::Reconciler, scrub::Scrubber,
@@ -138,17 +135,13 @@ impl Maintenance {
 
     /// Stops the maintenance of a volume, and releases it.
     pub fn remove(&self, id: VolumeId) {
-        let tasks = self
-            .tasks
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(&id);
+        let tasks = self.tasks.lock().remove(&id);
         tasks.iter().flatten().for_each(AbortHandle::abort);
         self.volumes.remove(id);
     }
 
     fn start_volume(&self, id: VolumeId) {
-        let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tasks = self.tasks.lock();
         if tasks.contains_key(&id) {
             return;
         }

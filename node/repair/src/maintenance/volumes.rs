@@ -8,12 +8,13 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicBool},
+    sync::{Arc, atomic::AtomicBool},
 };
 
 use pacsvault_consensus::Replica;
 use pacsvault_model::{health::report::ScrubStatus, ids::VolumeId, layout::VolumeState};
 use pacsvault_volume::ShardVolume;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 /// Records which volumes of this node have failed in an earlier run of the process.
@@ -54,16 +55,14 @@ pub(crate) struct ScrubRequest {
 
 impl ScrubRequest {
     pub(crate) fn pending(&self) -> MutexGuard<'_, bool> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending.lock()
     }
 }
 
 impl ManagedVolume {
     /// Locks the scrub statistics that the node reports for this volume.
     pub(crate) fn scrub_status(&self) -> MutexGuard<'_, ScrubStatus> {
-        self.scrub_status
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.scrub_status.lock()
     }
 }
 
@@ -106,7 +105,7 @@ impl ManagedVolumes {
     }
 
     fn volumes(&self) -> MutexGuard<'_, BTreeMap<VolumeId, Arc<ManagedVolume>>> {
-        self.volumes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.volumes.lock()
     }
 
     pub(crate) fn get(&self, id: VolumeId) -> Option<Arc<ManagedVolume>> {

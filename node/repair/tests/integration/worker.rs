@@ -4,7 +4,7 @@
 use std::{
     collections::BTreeSet,
     panic::AssertUnwindSafe,
-    sync::{Arc, Mutex, atomic::Ordering},
+    sync::{Arc, atomic::Ordering},
 };
 
 use bytes::Bytes;
@@ -23,6 +23,7 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, RequestError},
 };
 use pacsvault_repair::governor::Urgency;
+use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
 use crate::support::{
@@ -376,7 +377,7 @@ async fn relocation_is_atomic_at_every_crash_point() {
         let armed_tag = Arc::new(Mutex::new(Some(tag.to_owned())));
         // Other tests in this process reach the same crash points on their own threads.
         let hook_guard = crash::install_hook(move |name| {
-            let mut armed_tag = armed_tag.lock().unwrap();
+            let mut armed_tag = armed_tag.lock();
             if armed_tag.as_deref() == Some(name) && std::thread::current().id() == test_thread {
                 *armed_tag = None;
                 drop(armed_tag);

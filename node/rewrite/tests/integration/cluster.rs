@@ -1,10 +1,6 @@
 //! An in-process cluster of six nodes, which share one catalog and keep their shards in a map.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{
@@ -34,6 +30,7 @@ use pacsvault_ports::{
     },
 };
 use pacsvault_rewrite::{Host, Rewriter, RewriterParts};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{catalog, virtual_time::virtual_time_env};
 
@@ -131,7 +128,7 @@ impl TestCluster {
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("the mutex is not poisoned")
+        self.state.lock()
     }
 
     pub fn rewriter(&self, number: u8) -> Arc<Rewriter> {

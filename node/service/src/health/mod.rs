@@ -8,7 +8,7 @@
 mod collector;
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -27,6 +27,7 @@ use pacsvault_ports::{
     task,
 };
 use pacsvault_repair::lease::BadLinks;
+use parking_lot::{Mutex, MutexGuard};
 
 use self::collector::{Collector, require_layout};
 use crate::{
@@ -192,9 +193,7 @@ impl HealthMonitor {
     }
 
     fn pending_since(&self) -> MutexGuard<'_, Option<(LogIndex, Duration)>> {
-        self.pending_since
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.pending_since.lock()
     }
 }
 

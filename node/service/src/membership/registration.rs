@@ -6,7 +6,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -23,6 +23,7 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, Freshness, GetStatus, Peer, PeerExt, RequestError, Target},
     task,
 };
+use parking_lot::Mutex;
 
 use crate::{identity::MemberIdentity, slots::ReplicaSlot, volumes::LocalVolumes};
 
@@ -69,11 +70,11 @@ impl Registrar {
     }
 
     pub(crate) fn set_key(&self, key: Digest) {
-        *self.key.lock().unwrap_or_else(PoisonError::into_inner) = Some(key);
+        *self.key.lock() = Some(key);
     }
 
     fn key(&self) -> Option<Digest> {
-        *self.key.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.key.lock()
     }
 
     /// Returns the command that describes this node when it joins or registers again.

@@ -24,7 +24,7 @@ mod volume;
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -44,6 +44,7 @@ use pacsvault_ports::{
     peer::{Peer, RequestError, Search},
 };
 use pacsvault_site::cache::SiteCache;
+use parking_lot::{Mutex, MutexGuard};
 
 use self::{turns::Turns, volume::VolumeSweep};
 use crate::{
@@ -124,7 +125,7 @@ impl ErasureSweeper {
     }
 
     pub(crate) fn unopened(&self) -> MutexGuard<'_, Vec<String>> {
-        self.unopened.lock().unwrap_or_else(PoisonError::into_inner)
+        self.unopened.lock()
     }
 
     /// Includes the search database in the sweeps. Only the first call has an effect.
@@ -358,7 +359,7 @@ impl ErasureSweeper {
     }
 
     fn activity(&self) -> MutexGuard<'_, BTreeMap<Store, Activity>> {
-        self.activity.lock().unwrap_or_else(PoisonError::into_inner)
+        self.activity.lock()
     }
 
     /// Sweeps `stores` concurrently, because they are usually on different disks.

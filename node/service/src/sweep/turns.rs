@@ -3,10 +3,7 @@
 //! The order only spreads the load, so it needs no lock in the catalog. Sweeps can overlap if nodes
 //! cannot reach each other, if their clocks differ, or if a sweep takes too long.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use pacsvault_model::{
@@ -18,6 +15,7 @@ use pacsvault_ports::{
     env::{SharedEnv, timeout},
     peer::{Peer, PeerExt, Target},
 };
+use parking_lot::{Mutex, MutexGuard};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -96,9 +94,7 @@ impl Turns {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<u64>> {
-        self.queued_at_millis
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.queued_at_millis.lock()
     }
 }
 
@@ -128,7 +124,7 @@ mod tests {
         ) -> BoxFuture<'static, Result<Reply, RequestError>> {
             let name = target.name.as_ref().expect("a named target");
             let response = v1::GetSweepStatusResponse {
-                queued_at_millis: self.0.lock().expect("no panic")[name].queued_at_millis(),
+                queued_at_millis: self.0.lock()[name].queued_at_millis(),
                 ..Default::default()
             };
             Box::pin(std::future::ready(Ok(Reply::GetSweepStatus(Box::new(
@@ -156,10 +152,7 @@ mod tests {
                 .zip(schedule)
                 .map(|(node, (ready_s, start_s))| {
                     let turns = Arc::new(Turns::new(env.clone(), peer.clone()));
-                    peer.0
-                        .lock()
-                        .expect("no panic")
-                        .insert(node.name.clone(), turns.clone());
+                    peer.0.lock().insert(node.name.clone(), turns.clone());
                     let mut others = nodes.clone();
                     others.retain(|other| other.id != node.id);
                     async move {

@@ -1,11 +1,7 @@
 //! End-to-end tests of garbage collection, with a real catalog and a real volume.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use pacsvault_catalog::objects;
@@ -30,6 +26,7 @@ use pacsvault_runtime::TokioEnv;
 use pacsvault_service::{LocalVolume, Membership, MembershipOrigin};
 use pacsvault_simdisk::{SimDisk, kv::SimKvDirectory};
 use pacsvault_volume::{Identity, Options, Owner, Purpose, Store, Volume};
+use parking_lot::Mutex;
 
 use crate::support::{
     CLUSTER, FakeRegistry, FakeReplica, TestNode,
@@ -128,7 +125,7 @@ async fn start_member_on(
         cluster: CLUSTER,
         origin: MembershipOrigin::Joined,
     };
-    *registry.membership.lock().unwrap() = Some(membership);
+    *registry.membership.lock() = Some(membership);
     let fixture = TestNode::new(&replica, &registry, &[], vec![local.clone()]);
     fixture.node.clone().run().await.unwrap();
     (replica, fixture)
@@ -724,7 +721,7 @@ struct ManualClock(Mutex<Duration>);
 
 impl Env for ManualClock {
     fn now(&self) -> MonoTime {
-        MonoTime(*self.0.lock().unwrap())
+        MonoTime(*self.0.lock())
     }
 
     fn wall(&self) -> WallMillis {
@@ -762,7 +759,7 @@ impl WindowFixture {
             clock.clone(),
             DEFAULT_WINDOW,
         );
-        *replica.history.lock().unwrap() = Some(history.unwrap());
+        *replica.history.lock() = Some(history.unwrap());
         Self {
             replica,
             member,
@@ -803,7 +800,7 @@ impl WindowFixture {
     }
 
     fn advance(&self, elapsed: Duration) {
-        *self.clock.0.lock().unwrap() += elapsed;
+        *self.clock.0.lock() += elapsed;
     }
 
     async fn collect(&self) -> u64 {

@@ -67,7 +67,7 @@ async fn unknown_join_outcome_blocks_initialization() {
         assert_eq!(fixture.starter.starts.load(Ordering::SeqCst), 0);
     }
     assert!(!replica.is_initialized());
-    assert_eq!(*registry.membership.lock().unwrap(), None);
+    assert_eq!(*registry.membership.lock(), None);
 }
 
 #[tokio::test]
@@ -92,7 +92,7 @@ async fn definite_join_failure_allows_initialization() {
         fixture.call(join_via("c1:1")).await.unwrap_err().code,
         ErrorCode::NoLeader
     );
-    assert!(registry.pending_joins.lock().unwrap().is_empty());
+    assert!(registry.pending_joins.lock().is_empty());
     fixture.call(init_request()).await.unwrap();
     assert!(replica.layout().is_some());
     assert_eq!(
@@ -126,14 +126,14 @@ async fn seed_that_is_a_member_blocks_initialization() {
         error.message.contains("b1:1 is already a member"),
         "{error}"
     );
-    assert_eq!(*registry.membership.lock().unwrap(), None);
+    assert_eq!(*registry.membership.lock(), None);
 }
 
 #[tokio::test]
 async fn seed_that_leads_to_this_node_allows_initialization() {
     let (replica, registry) = empty_node_state();
     let fixture = TestNode::new(&replica, &registry, &[NEIGHBOR_ADDRESS], Vec::new());
-    *fixture.peers.neighbor.lock().unwrap() = Arc::downgrade(&fixture.node);
+    *fixture.peers.neighbor.lock() = Arc::downgrade(&fixture.node);
     fixture.call(init_request()).await.unwrap();
     assert!(replica.layout().is_some());
 }
@@ -145,8 +145,8 @@ async fn concurrent_initialization_creates_at_most_one_cluster() {
         let member = catalog::join(index);
         TestNode::with_member(member, &replica, &registry, &[NEIGHBOR_ADDRESS], Vec::new())
     });
-    *fixtures[0].peers.neighbor.lock().unwrap() = Arc::downgrade(&fixtures[1].node);
-    *fixtures[1].peers.neighbor.lock().unwrap() = Arc::downgrade(&fixtures[0].node);
+    *fixtures[0].peers.neighbor.lock() = Arc::downgrade(&fixtures[1].node);
+    *fixtures[1].peers.neighbor.lock() = Arc::downgrade(&fixtures[0].node);
     let responses =
         futures::future::join_all(fixtures.iter().map(|fixture| fixture.call(init_request())))
             .await;
@@ -199,7 +199,7 @@ async fn joined_node_without_layout_rejects_initialization() {
         cluster: CLUSTER,
         origin: MembershipOrigin::Joined,
     };
-    *registry.membership.lock().unwrap() = Some(membership);
+    *registry.membership.lock() = Some(membership);
     let fixture = TestNode::new(&replica, &registry, &[], Vec::new());
     let membership_task = tokio::spawn(fixture.node.clone().run());
     wait_until(|| fixture.node.replica().is_some()).await;
@@ -221,7 +221,7 @@ async fn interrupted_initialization_resumes_with_requested_profiles() {
             cluster: CLUSTER,
             origin: MembershipOrigin::Initialized,
         };
-        *registry.membership.lock().unwrap() = Some(membership);
+        *registry.membership.lock() = Some(membership);
         if log_initialized {
             replica.initialize().await.unwrap();
         }
@@ -271,7 +271,7 @@ async fn interrupted_initialization_resumes_with_requested_profiles() {
 async fn leaderless_member_registers_through_other_members() {
     let replica = FakeReplica::new(1, catalog::Replica::with_cluster());
     let registry = Arc::<FakeRegistry>::default();
-    *registry.membership.lock().unwrap() = Some(Membership {
+    *registry.membership.lock() = Some(Membership {
         node: NodeId(1),
         cluster: CLUSTER,
         origin: MembershipOrigin::Joined,
@@ -280,7 +280,7 @@ async fn leaderless_member_registers_through_other_members() {
     let fixture = TestNode::new(&replica, &registry, &["unreachable:1", "b1:1"], Vec::new());
     fixture.set_seed("b1:1", SeedBehavior::Forwarding);
     fixture.node.clone().run().await.unwrap();
-    let forwarded = || fixture.peers.forwarded.lock().unwrap().clone();
+    let forwarded = || fixture.peers.forwarded.lock().clone();
     let address = catalog::join(0).address;
     assert_eq!(forwarded(), std::slice::from_ref(&address));
     // An operator's join request also registers a member, and fails if the seed is unreachable.
@@ -300,7 +300,7 @@ async fn leaderless_member_registers_through_other_members() {
 async fn leaderless_member_serves_only_stale_reads() {
     let replica = FakeReplica::new(1, catalog::Replica::with_cluster());
     let registry = Arc::<FakeRegistry>::default();
-    *registry.membership.lock().unwrap() = Some(Membership {
+    *registry.membership.lock() = Some(Membership {
         node: NodeId(1),
         cluster: CLUSTER,
         origin: MembershipOrigin::Joined,
@@ -341,7 +341,7 @@ async fn cloned_node_does_not_start_while_original_runs() {
     ] {
         let replica = FakeReplica::new(1, catalog::Replica::with_cluster());
         let registry = Arc::<FakeRegistry>::default();
-        *registry.membership.lock().unwrap() = Some(Membership {
+        *registry.membership.lock() = Some(Membership {
             node: NodeId(1),
             cluster: CLUSTER,
             origin: MembershipOrigin::Joined,

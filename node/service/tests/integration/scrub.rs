@@ -182,7 +182,7 @@ impl MaintenanceFixture {
     }
 
     fn maintenance_with(&self, config: HealingConfig) -> Arc<Maintenance> {
-        Arc::make_mut(&mut self.replica.config.lock().expect("no panic")).healing = config;
+        Arc::make_mut(&mut self.replica.config.lock()).healing = config;
         Maintenance::new(MaintenanceParts {
             env: self.env.clone(),
             replica: self.replica.clone(),
@@ -615,7 +615,7 @@ async fn damaged_member() -> (Arc<FakeReplica>, TestNode) {
         cluster: CLUSTER,
         origin: MembershipOrigin::Joined,
     };
-    *registry.membership.lock().unwrap() = Some(membership);
+    *registry.membership.lock() = Some(membership);
     let fixture = TestNode::new(&replica, &registry, &[], vec![local]);
     (replica, fixture)
 }

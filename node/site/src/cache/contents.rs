@@ -6,11 +6,7 @@
 //! shard of an erased study is therefore either written before the sweep, which removes it, or
 //! checked after the erasure, which rejects it.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use pacsvault_catalog::{erasure, objects, packs};
 use pacsvault_model::{
@@ -27,9 +23,10 @@ use pacsvault_ports::{
     env::blocking,
     peer::{ErrorCode, RequestError, ShardData, Warning},
 };
+use parking_lot::Mutex;
 
 use crate::cache::{
-    Host, lock,
+    Host,
     store::{Store, Writer},
     unavailable,
 };
@@ -172,14 +169,14 @@ impl Contents {
             }
             // The eviction of an erased study may not be durable yet.
             writer.sync().map_err(unavailable)?;
-            *lock(&contents.swept) = latest;
+            *contents.swept.lock() = latest;
             Ok(())
         })
         .await
     }
 
     pub(crate) fn is_swept(&self, erasure: ErasurePoint) -> bool {
-        lock(&self.swept).covers(erasure)
+        self.swept.lock().covers(erasure)
     }
 
     /// Runs blocking work with the writer, loading the files first if necessary. The work keeps the
@@ -204,7 +201,7 @@ impl Contents {
         if let Err(error) = &result
             && error.code == ErrorCode::Unavailable
         {
-            *lock(&self.failure) = Some((
+            *self.failure.lock() = Some((
                 error.message.clone(),
                 self.host.env.now().0 + WARNING_DURATION,
             ));
@@ -213,7 +210,7 @@ impl Contents {
     }
 
     pub(crate) fn warning(&self) -> Option<Warning> {
-        let (message, until) = lock(&self.failure).clone()?;
+        let (message, until) = self.failure.lock().clone()?;
         let action = "check the disk of the site-cache directory";
         (self.host.env.now().0 < until)
             .then(|| Warning::new(ErrorCode::ComponentFailed, message, action))

@@ -1,10 +1,6 @@
 //! Copies the shards that a study still lacks from the other sites.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures::{StreamExt, stream::FuturesUnordered};
 use metrics::counter;
@@ -15,10 +11,11 @@ use pacsvault_model::{
     site_cache::missing_count,
 };
 use pacsvault_ports::peer::{Class, ErrorCode, GetShard, PeerExt, RequestError};
+use parking_lot::Mutex;
 
 use crate::cache::{
     contents::{Contents, Survey},
-    lock, target_of, unavailable,
+    target_of, unavailable,
 };
 
 /// The number of shards that are in flight, and therefore in memory.
@@ -106,7 +103,7 @@ impl Fill<'_> {
         let mut sources: Vec<(u8, VolumeId)> =
             (0..).zip(record.placement.iter().copied()).collect();
         sources.sort_by_key(|(_, volume)| {
-            let has_failed = lock(&self.failed_volumes).contains(volume);
+            let has_failed = self.failed_volumes.lock().contains(volume);
             (
                 has_failed || !layout.is_available(*volume),
                 layout.is_object_store(*volume),
@@ -143,7 +140,7 @@ impl Fill<'_> {
                 background: !layout.is_object_store(volume),
             };
             let Ok(shard) = host.peer.invoke(&target, get, SHARD_DEADLINE).await else {
-                lock(&self.failed_volumes).insert(volume);
+                self.failed_volumes.lock().insert(volume);
                 continue;
             };
             let bytes = self

@@ -30,7 +30,7 @@ mod segment;
 mod site_cache;
 mod store;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use pacsvault_model::{
     catalog::View,
@@ -78,8 +78,4 @@ fn unavailable(cause: impl std::fmt::Display) -> RequestError {
         "cannot use the site cache: {cause}; check `pacsvault storage cache status` and retry"
     );
     RequestError::new(Class::Retry, ErrorCode::Unavailable, message)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

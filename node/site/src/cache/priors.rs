@@ -3,7 +3,7 @@
 //! The cache has no keys, so it uses the pseudonyms that the leader assigns when it evaluates the
 //! retention of a study. An arrival waits here until that has happened.
 
-use std::{collections::BTreeMap, sync::Mutex, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use pacsvault_catalog::{objects, patients, retention};
 use pacsvault_model::{
@@ -12,8 +12,9 @@ use pacsvault_model::{
     wire::v1,
 };
 use pacsvault_ports::peer::{Class, RequestError};
+use parking_lot::Mutex;
 
-use crate::cache::{contents::Contents, lock, router::forward_warm};
+use crate::cache::{contents::Contents, router::forward_warm};
 
 /// How long an arrival is remembered. Further instances within this time start no new prefetch.
 const ARRIVAL_LIFETIME: Duration = Duration::from_secs(600);
@@ -40,7 +41,7 @@ impl Prefetcher {
     }
 
     pub(crate) fn record_arrival(&self, study: ObjectScope, now: Duration) {
-        let mut arrivals = lock(&self.arrivals);
+        let mut arrivals = self.arrivals.lock();
         if self.prior_count > 0 && arrivals.len() < ARRIVALS_MAX {
             arrivals.entry(study).or_insert(Arrival {
                 expires_at: now + ARRIVAL_LIFETIME,
@@ -59,7 +60,7 @@ impl Prefetcher {
     }
 
     fn waiting(&self, now: Duration) -> Vec<ObjectScope> {
-        let mut arrivals = lock(&self.arrivals);
+        let mut arrivals = self.arrivals.lock();
         arrivals.retain(|_, arrival| arrival.expires_at > now);
         let waiting = arrivals
             .iter()
@@ -89,7 +90,7 @@ impl Prefetcher {
                 return Err(error);
             }
         }
-        if let Some(arrival) = lock(&self.arrivals).get_mut(study) {
+        if let Some(arrival) = self.arrivals.lock().get_mut(study) {
             arrival.is_prefetched = true;
         }
         Ok(())

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeSet,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -28,11 +28,12 @@ use pacsvault_ports::{
     task,
     worker::{self, Worker, WorkerState},
 };
+use parking_lot::Mutex;
 
 use crate::cache::{
     Host,
     contents::Contents,
-    fill, lock,
+    fill,
     priors::Prefetcher,
     router::invalid,
     schedule::Schedule,
@@ -118,7 +119,7 @@ impl SiteCache {
             Err(Miss::Absent) => None,
             Err(Miss::Dropped(study)) => {
                 tracing::warn!(shard = %id, "dropped a corrupt or unreadable shard from the site cache");
-                lock(&self.schedule).after_use(study, self.now());
+                self.schedule.lock().after_use(study, self.now());
                 None
             }
         }
@@ -134,7 +135,9 @@ impl SiteCache {
     ///
     /// Fails if the catalog is unreadable or the shards cannot be written.
     pub async fn offer(&self, offer: OfferShards) -> Result<(), RequestError> {
-        lock(&self.schedule).after_use(offer.study.clone(), self.now());
+        self.schedule
+            .lock()
+            .after_use(offer.study.clone(), self.now());
         let study_bytes = self.contents.store.study_bytes(&offer.study);
         if study_bytes >= self.contents.size_bytes / OFFERED_SHARE_DIVISOR {
             return Ok(());
@@ -153,7 +156,7 @@ impl SiteCache {
                 .record_arrival(report.study.clone(), self.now());
         }
         if report.stored || report.misses > 0 || !store.contains(&report.study) {
-            lock(&self.schedule).after_use(report.study, self.now());
+            self.schedule.lock().after_use(report.study, self.now());
         }
     }
 
@@ -183,7 +186,7 @@ impl SiteCache {
         if !request.check_only {
             self.contents.store.touch(&study);
             if !complete {
-                lock(&self.schedule).immediately(study, self.now());
+                self.schedule.lock().immediately(study, self.now());
             }
         }
         Ok(v1::WarmCacheResponse {
@@ -201,7 +204,7 @@ impl SiteCache {
             size_bytes: self.contents.size_bytes,
             used_bytes: self.contents.store.used_bytes(),
             studies: self.contents.store.study_count(),
-            pending_studies: lock(&self.schedule).pending_count(),
+            pending_studies: self.schedule.lock().pending_count(),
             hits: self.hits.load(Ordering::Relaxed),
             misses: self.misses.load(Ordering::Relaxed),
             error: String::new(),
@@ -260,7 +263,7 @@ impl SiteCache {
         if !self.is_swept(latest_erasure) {
             self.sweep().await?;
         }
-        let mut schedule = lock(&self.schedule);
+        let mut schedule = self.schedule.lock();
         for study in changed {
             schedule.after_change(study, self.now());
         }
@@ -294,7 +297,7 @@ impl SiteCache {
                     .pop()
                     .filter(|study| self.contents.store.contains(study))
                 {
-                    lock(&self.schedule).after_change(study, self.now());
+                    self.schedule.lock().after_change(study, self.now());
                 }
             }
         }
@@ -315,7 +318,7 @@ impl SiteCache {
                 failures += 1;
             }
         }
-        lock(&self.schedule).retry(study, failures, self.now());
+        self.schedule.lock().retry(study, failures, self.now());
     }
 
     async fn prefetch_priors(&self) {
@@ -333,7 +336,7 @@ impl SiteCache {
     }
 
     fn take_due(&self) -> Option<(ObjectScope, u32)> {
-        lock(&self.schedule).take_due(self.now())
+        self.schedule.lock().take_due(self.now())
     }
 
     fn count_reads(&self, hits: u64, misses: u64) {

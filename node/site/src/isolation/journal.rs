@@ -9,7 +9,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::Duration,
 };
 
@@ -21,9 +21,10 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, RequestError},
     task,
 };
+use parking_lot::Mutex;
 
 use crate::isolation::{
-    lock, run_io,
+    run_io,
     segments::{Access, Segments, Usage},
 };
 
@@ -74,19 +75,20 @@ impl Journal {
     }
 
     pub fn usage(&self) -> Usage {
-        lock(&self.state).usage
+        self.state.lock().usage
     }
 
     pub fn has_session(&self, session: Digest) -> bool {
         let now = self.env.now().0;
-        lock(&self.state)
+        self.state
+            .lock()
             .sessions
             .get(&session)
             .is_some_and(|end| now < *end)
     }
 
     pub fn end_sessions(&self) {
-        lock(&self.state).sessions.clear();
+        self.state.lock().sessions.clear();
     }
 
     pub async fn record(self: &Arc<Self>, access: Access) -> Result<(), RequestError> {
@@ -99,7 +101,7 @@ impl Journal {
         }
         let (reply, response) = oneshot::channel();
         let was_writing = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             if state.pending.len() >= PENDING_MAX {
                 return Err(unavailable("its disk is too slow; retry later"));
             }
@@ -128,10 +130,10 @@ impl Journal {
     ) -> Result<T, RequestError> {
         let journal = self.clone();
         let job = move || {
-            let mut segments = lock(&journal.segments);
+            let mut segments = journal.segments.lock();
             let result = work(&mut segments);
             let usage = segments.usage();
-            lock(&journal.state).usage = usage;
+            journal.state.lock().usage = usage;
             export(usage);
             result
         };
@@ -167,7 +169,7 @@ impl Journal {
     }
 
     fn next_batch(&self) -> Option<Vec<Pending>> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let count = state.pending.len().min(BATCH_ENTRIES_MAX);
         state.is_writing = count > 0;
         (count > 0).then(|| state.pending.drain(..count).collect())
@@ -175,7 +177,7 @@ impl Journal {
 
     fn start_sessions(&self, sessions: BTreeSet<Digest>) {
         let end = self.env.now().0 + Duration::from_millis(SESSION_MILLIS);
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.sessions.len() + sessions.len() > SESSIONS_MAX {
             state.sessions.clear();
         }

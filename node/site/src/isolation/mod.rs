@@ -15,16 +15,9 @@ mod segments;
 pub use mode::{Isolation, IsolationParts};
 pub use segments::SEGMENT_BYTES;
 
-use std::{
-    io,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::io;
 
 use pacsvault_ports::env::{Env, blocking};
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 async fn run_io<T: Send + 'static>(
     env: &dyn Env,

@@ -10,7 +10,7 @@
 
 use std::{
     io,
-    sync::{Arc, Mutex, OnceLock},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -29,12 +29,13 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, Freshness, Peer, RequestError, Warning},
     worker::{self, Worker, WorkerState},
 };
+use parking_lot::Mutex;
 
 use crate::isolation::{
     contact::{Clocks, Contact},
     detector,
     journal::{Journal, NEARLY_FULL, unavailable},
-    lock, merge, run_io,
+    merge, run_io,
     segments::{Access, Segments},
 };
 
@@ -234,7 +235,7 @@ impl Isolation {
     }
 
     fn state(&self) -> State {
-        *lock(&self.state)
+        *self.state.lock()
     }
 
     fn clocks(&self) -> Clocks {
@@ -254,7 +255,7 @@ impl Isolation {
         let disk = self.parts.disk.clone();
         let now = self.clocks();
         match run_io(env, move || Contact::load(disk.as_ref(), now)).await {
-            Ok(contact) => lock(&self.state).contact = Some(contact),
+            Ok(contact) => self.state.lock().contact = Some(contact),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => tracing::warn!(%error, "cannot read the last contact with a leader"),
         }
@@ -302,7 +303,7 @@ impl Isolation {
 
     async fn mark_connected(&self, contact: Contact) {
         let previous = self.state();
-        *lock(&self.state) = State {
+        *self.state.lock() = State {
             is_isolated: false,
             contact: Some(contact),
             ..previous
@@ -328,7 +329,7 @@ impl Isolation {
                 self.save(contact).await;
             }
         }
-        lock(&self.state).is_isolated = true;
+        self.state.lock().is_isolated = true;
     }
 
     fn is_save_due(&self, interval: Duration) -> bool {
@@ -345,7 +346,7 @@ impl Isolation {
         if let Err(error) = &result {
             tracing::warn!(%error, "cannot save the last contact with a leader; check data_dir");
         }
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.contact = Some(contact);
         state.has_save_failed = result.is_err();
         state.saved_at = result.is_ok().then(|| env.now().0);
@@ -357,7 +358,7 @@ impl Isolation {
             let disk = self.parts.disk.clone();
             let bytes_max = self.parts.journal_bytes_max;
             let opened = run_io(env.as_ref(), move || Segments::open(disk, bytes_max)).await;
-            lock(&self.state).has_open_failed = opened.is_err();
+            self.state.lock().has_open_failed = opened.is_err();
             let segments = opened.map_err(unavailable)?;
             self.journal
                 .get_or_init(|| Journal::new(env.clone(), segments));

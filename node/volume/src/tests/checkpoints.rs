@@ -1,9 +1,10 @@
 //! Tests that recovery produces the same state with and without checkpoints, and that it
 //! ignores invalid checkpoints.
 
-use std::{collections::BTreeSet, io, sync::Mutex};
+use std::{collections::BTreeSet, io};
 
 use pacsvault_ports::disk::{Disk, DiskFile, DiskSpace};
+use parking_lot::Mutex;
 
 use super::{
     crashes::{Model, TestRng, to_usize},
@@ -191,7 +192,7 @@ impl Disk for HookedDisk {
         let file = self.disk.create(name, len_bytes)?;
         let hook = name
             .starts_with("index-")
-            .then(|| self.hook.lock().unwrap().take())
+            .then(|| self.hook.lock().take())
             .flatten();
         hook.into_iter().for_each(|callback| callback());
         Ok(file)
@@ -236,14 +237,14 @@ fn concurrent_checkpoint_saves_do_not_poison_volume() {
     );
     put(&store, 1, 20_000).unwrap();
     let other = store.clone();
-    *hooked_disk.hook.lock().unwrap() = Some(Box::new(move || {
+    *hooked_disk.hook.lock() = Some(Box::new(move || {
         // Finish the segment and start a second save while the first is in progress.
         (2..=8).for_each(|number| put(&other, number, 20_000).unwrap());
         other.save_checkpoints().unwrap();
     }));
     store.checkpointer().save(1).unwrap();
     put(&store, 9, 20_000).unwrap();
-    assert!(hooked_disk.hook.lock().unwrap().is_none() && !checkpoints(&disk).is_empty());
+    assert!(hooked_disk.hook.lock().is_none() && !checkpoints(&disk).is_empty());
 }
 
 #[test]

@@ -347,12 +347,12 @@ fn client_operations_run_concurrently_with_compaction() {
 /// action and the compaction step to finish.
 fn run_during_copy(action: impl FnOnce(&Store) + Send + 'static) -> (SimDisk, Arc<Store>) {
     type Hook = Box<dyn FnOnce() + Send>;
-    let hook: Arc<std::sync::Mutex<Option<Hook>>> = Arc::default();
+    let hook: Arc<parking_lot::Mutex<Option<Hook>>> = Arc::default();
     let latency = {
         let hook = hook.clone();
         Arc::new(move |kind: OpKind, _: u64| {
             if kind == OpKind::Sync
-                && let Some(hook) = hook.lock().unwrap().take()
+                && let Some(hook) = hook.lock().take()
             {
                 hook();
             }
@@ -371,7 +371,7 @@ fn run_during_copy(action: impl FnOnce(&Store) + Send + 'static) -> (SimDisk, Ar
     store.delete(&[id(1), id(3), id(5)], LogIndex(1)).unwrap();
     let (sender, receiver) = std::sync::mpsc::channel();
     let other = store.clone();
-    *hook.lock().unwrap() = Some(Box::new(move || {
+    *hook.lock() = Some(Box::new(move || {
         let thread = std::thread::spawn(move || action(&other));
         // The action may finish now or block until the sync returns. Both orders are valid.
         let started_at = std::time::Instant::now();

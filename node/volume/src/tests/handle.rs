@@ -1,6 +1,6 @@
 //! Tests of the asynchronous handle: group commit, queue limits and concurrency.
 
-use std::{collections::VecDeque, sync::Mutex, time::Duration};
+use std::{collections::VecDeque, time::Duration};
 
 use futures::{FutureExt, executor::block_on, future::join_all};
 use pacsvault_ports::{
@@ -8,6 +8,7 @@ use pacsvault_ports::{
     env::{Env, Job, MonoTime},
 };
 use pacsvault_simdisk::OpKind;
+use parking_lot::Mutex;
 
 use super::*;
 use crate::{
@@ -22,7 +23,7 @@ struct ManualEnv(Mutex<VecDeque<Job>>);
 impl ManualEnv {
     fn run_all(&self) {
         loop {
-            let job = self.0.lock().unwrap().pop_front();
+            let job = self.0.lock().pop_front();
             match job {
                 Some(job) => job(),
                 None => return,
@@ -43,7 +44,7 @@ impl Env for ManualEnv {
     }
     fn spawn(&self, _: BoxFuture<'static, ()>) {}
     fn run_blocking(&self, job: Job) {
-        self.0.lock().unwrap().push_back(job);
+        self.0.lock().push_back(job);
     }
     fn random(&self) -> u64 {
         0
@@ -176,7 +177,7 @@ fn concurrent_repair_reads_are_limited() {
     let mut reads = join_all(purposes.map(|purpose| volume.get(id(1), 0, u64::MAX, purpose)));
     for jobs in [REPAIR_READS_MAX + 1, REPAIR_READS_MAX] {
         assert!((&mut reads).now_or_never().is_none());
-        assert_eq!(env.0.lock().unwrap().len(), jobs);
+        assert_eq!(env.0.lock().len(), jobs);
         env.run_all();
     }
     assert!(block_on(reads).iter().all(Result::is_ok));

@@ -6,7 +6,7 @@ pub mod virtual_time;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
-    sync::{Arc, Mutex, MutexGuard},
+    sync::Arc,
     time::Duration,
 };
 
@@ -43,6 +43,7 @@ use pacsvault_ports::{
     trace_context::current_actor,
 };
 use pacsvault_runtime::TokioEnv;
+use parking_lot::{Mutex, MutexGuard};
 
 /// The number of nodes in the cluster.
 pub const NODES: u8 = 6;
@@ -169,7 +170,7 @@ impl TestCluster {
     }
 
     pub fn state(&self) -> MutexGuard<'_, TestState> {
-        self.state.lock().expect("no panic")
+        self.state.lock()
     }
 
     /// Returns a coordinator with short deadlines.

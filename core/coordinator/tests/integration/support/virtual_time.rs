@@ -1,10 +1,6 @@
 //! An environment whose clock jumps to the next timer when the other tasks have nothing to do.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::{FutureExt, channel::oneshot};
 use pacsvault_model::ids::WallMillis;
@@ -13,6 +9,7 @@ use pacsvault_ports::{
     env::{Env, Job, MonoTime, SharedEnv},
 };
 use pacsvault_runtime::TokioEnv;
+use parking_lot::Mutex;
 
 /// How often the other tasks can run before the clock advances.
 const TURNS_PER_STEP: usize = 16;
@@ -41,7 +38,7 @@ pub fn virtual_time_env() -> SharedEnv {
             for _ in 0..TURNS_PER_STEP {
                 tokio::task::yield_now().await;
             }
-            let mut clock = driven_env.clock.lock().expect("no panic");
+            let mut clock = driven_env.clock.lock();
             if let Some((due, senders)) = clock.timers.pop_first()
                 && senders.iter().any(|sender| !sender.is_canceled())
             {
@@ -54,7 +51,7 @@ pub fn virtual_time_env() -> SharedEnv {
 
 impl Env for VirtualTimeEnv {
     fn now(&self) -> MonoTime {
-        MonoTime(self.clock.lock().expect("no panic").now)
+        MonoTime(self.clock.lock().now)
     }
 
     fn wall(&self) -> WallMillis {
@@ -63,7 +60,7 @@ impl Env for VirtualTimeEnv {
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
         let (sender, receiver) = oneshot::channel();
-        let mut clock = self.clock.lock().expect("no panic");
+        let mut clock = self.clock.lock();
         let due = clock.now + duration;
         clock.timers.entry(due).or_default().push(sender);
         Box::pin(receiver.map(drop))

@@ -2,7 +2,7 @@
 //! loopback interface.
 
 use std::{
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -36,6 +36,7 @@ use pacsvault_ports::{
 };
 use pacsvault_security::{Authority, Credentials, Role, pki};
 use pacsvault_transport::{Counters, Server, ServerTls, TonicPeer};
+use parking_lot::Mutex;
 use tokio::{net::TcpListener, sync::oneshot, task::JoinHandle};
 
 /// A timeout that is long enough for a heavily loaded machine.
@@ -339,7 +340,7 @@ pub struct EchoService {
 
 impl Service for EchoService {
     fn is_revoked(&self, _: &Principal, key: Digest) -> bool {
-        *self.revoked_key.lock().expect("no panic") == Some(key)
+        *self.revoked_key.lock() == Some(key)
     }
 
     fn admit_revoked(
@@ -360,11 +361,8 @@ impl Service for EchoService {
         caller: Principal,
         request: Request,
     ) -> BoxFuture<'static, Result<Reply, RequestError>> {
-        self.callers.lock().expect("no panic").push(caller);
-        self.requests
-            .lock()
-            .expect("no panic")
-            .push(request.clone());
+        self.callers.lock().push(caller);
+        self.requests.lock().push(request.clone());
         if matches!(
             request,
             Request::ReadIndex
@@ -378,7 +376,6 @@ impl Service for EchoService {
             Request::TransferLeader(TransferLeader { to: FAILING_NODE }) => Err(self
                 .error
                 .lock()
-                .expect("no panic")
                 .clone()
                 .expect("the test has set an error")),
             _ => reply_to(request),

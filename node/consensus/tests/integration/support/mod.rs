@@ -6,7 +6,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicI64, Ordering},
     },
     time::Duration,
@@ -32,6 +32,7 @@ use pacsvault_ports::{
 };
 use pacsvault_runtime::{simulated::SimulatedEnv, wall_now};
 use pacsvault_simdisk::kv::{SimKvDirectory, SimKvMedia};
+use parking_lot::Mutex;
 
 pub const WINDOW: Duration = Duration::from_secs(140);
 pub const CLUSTER: ClusterId = ClusterId([9; 16]);
@@ -117,31 +118,14 @@ impl Peer for Loopback {
         request: Request,
         deadline: Duration,
     ) -> BoxFuture<'static, Result<Reply, RequestError>> {
-        let is_disconnected = |name: &str| {
-            self.links
-                .disconnected
-                .lock()
-                .expect("no panic")
-                .contains(name)
-        };
+        let is_disconnected = |name: &str| self.links.disconnected.lock().contains(name);
         let is_large = matches!(&request, Request::ProbeLink(_))
             || matches!(&request, Request::Raft(message) if message.len() > 1_400);
-        let drops_large_from = self
-            .links
-            .drops_large_from
-            .lock()
-            .expect("no panic")
-            .clone();
+        let drops_large_from = self.links.drops_large_from.lock().clone();
         let is_too_large = is_large && drops_large_from.as_ref() == Some(&self.from);
         let is_unreachable =
             is_too_large || is_disconnected(&self.from) || is_disconnected(&target.address);
-        let replica = self
-            .links
-            .replicas
-            .lock()
-            .expect("no panic")
-            .get(&target.address)
-            .cloned();
+        let replica = self.links.replicas.lock().get(&target.address).cloned();
         let from: NodeName = self.from.parse().expect("a name");
         let links = self.links.clone();
         let caller = self.from.clone();
@@ -160,16 +144,15 @@ impl Peer for Loopback {
                     let is_blackholed = links
                         .blackholed
                         .lock()
-                        .expect("no panic")
                         .iter()
                         .any(|name| [&caller, &callee].contains(&name));
-                    is_blackholed || links.partitioned.lock().expect("no panic").contains(&pair)
+                    is_blackholed || links.partitioned.lock().contains(&pair)
                 };
                 if is_dropped() {
                     return std::future::pending().await;
                 }
                 if matches!(request, Request::SnapshotFiles(_)) {
-                    let delay = *links.snapshot_delay.lock().expect("no panic");
+                    let delay = *links.snapshot_delay.lock();
                     tokio::time::sleep(delay).await;
                 }
                 let reply = serve(replica, from, request).await;
@@ -409,7 +392,6 @@ impl TestCluster {
         self.links
             .replicas
             .lock()
-            .expect("no panic")
             .insert(self.address(id), replica.clone());
         self.nodes.get_mut(&id).expect("just added").replica = Some(replica.clone());
         Ok(replica)
@@ -433,36 +415,24 @@ impl TestCluster {
 
     /// Makes all calls to and from `id` fail immediately.
     pub fn disconnect(&self, id: u64) {
-        self.links
-            .disconnected
-            .lock()
-            .expect("no panic")
-            .insert(name(id));
+        self.links.disconnected.lock().insert(name(id));
     }
 
     /// Silently drops all messages to and from `id`.
     pub fn blackhole(&self, id: u64) {
-        self.links
-            .blackholed
-            .lock()
-            .expect("no panic")
-            .insert(name(id));
+        self.links.blackholed.lock().insert(name(id));
     }
 
     /// Silently drops the calls of exactly these `(caller, callee)` pairs.
     pub fn set_partitioned(&self, pairs: &[(u64, u64)]) {
-        *self.links.partitioned.lock().expect("no panic") = pairs
+        *self.links.partitioned.lock() = pairs
             .iter()
             .map(|(caller, callee)| (name(*caller), name(*callee)))
             .collect();
     }
 
     pub fn reconnect(&self, id: u64) {
-        self.links
-            .disconnected
-            .lock()
-            .expect("no panic")
-            .remove(&name(id));
+        self.links.disconnected.lock().remove(&name(id));
     }
 
     /// Simulates a power loss on `id`. `seed` determines which unsynced writes are lost.
@@ -475,11 +445,7 @@ impl TestCluster {
             history.crash(seed);
         }
         let replica = node.replica.take();
-        self.links
-            .replicas
-            .lock()
-            .expect("no panic")
-            .remove(&name(id));
+        self.links.replicas.lock().remove(&name(id));
         if let Some(replica) = replica {
             replica.stop().await;
         }
@@ -488,11 +454,7 @@ impl TestCluster {
 
     /// Stops `id` gracefully.
     pub async fn stop(&mut self, id: u64) {
-        self.links
-            .replicas
-            .lock()
-            .expect("no panic")
-            .remove(&self.address(id));
+        self.links.replicas.lock().remove(&self.address(id));
         let replica = self
             .nodes
             .get_mut(&id)
@@ -537,11 +499,11 @@ impl TestCluster {
     }
 
     pub fn drop_large_messages_from(&self, id: Option<u64>) {
-        *self.links.drops_large_from.lock().expect("no panic") = id.map(name);
+        *self.links.drops_large_from.lock() = id.map(name);
     }
 
     pub fn delay_snapshots(&self, delay: Duration) {
-        *self.links.snapshot_delay.lock().expect("no panic") = delay;
+        *self.links.snapshot_delay.lock() = delay;
     }
 
     pub fn statuses(&self) -> Vec<Status> {

@@ -7,7 +7,7 @@ pub mod catalog;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc,
         atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
@@ -45,6 +45,7 @@ use pacsvault_ports::{
 };
 use pacsvault_repair::{Healer, HealerParts, VolumeStatusSource};
 use pacsvault_runtime::TokioEnv;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 /// The time limit for a condition that a test waits for.
@@ -116,17 +117,17 @@ impl TestCluster {
     }
 
     pub fn catalog(&self) -> MutexGuard<'_, catalog::Replica> {
-        self.catalog.lock().expect("the mutex is not poisoned")
+        self.catalog.lock()
     }
 
     pub fn shards(&self) -> MutexGuard<'_, Shards> {
-        self.shards.lock().expect("the mutex is not poisoned")
+        self.shards.lock()
     }
 
     /// Disconnects node `number` from the network, or reconnects it.
     pub fn set_partitioned(&self, number: u8, partitioned: bool) {
         let name = catalog::join(number).name;
-        let mut set = self.partitioned.lock().expect("the mutex is not poisoned");
+        let mut set = self.partitioned.lock();
         if partitioned {
             set.insert(name)
         } else {
@@ -136,10 +137,7 @@ impl TestCluster {
 
     /// Makes calls to node `number` hang until [`TestCluster::time_out_calls`] is called.
     pub fn set_unresponsive(&self, number: u8) {
-        self.unresponsive
-            .lock()
-            .expect("the mutex is not poisoned")
-            .insert(catalog::join(number).name);
+        self.unresponsive.lock().insert(catalog::join(number).name);
     }
 
     /// Returns the number of pending calls to unresponsive nodes, and the total number of such
@@ -157,10 +155,7 @@ impl TestCluster {
     }
 
     pub fn set_volume_full(&self, volume: VolumeId) {
-        self.full_volumes
-            .lock()
-            .expect("the mutex is not poisoned")
-            .insert(volume);
+        self.full_volumes.lock().insert(volume);
     }
 
     pub fn set_leader(&self, number: u8) {
@@ -195,10 +190,7 @@ impl TestCluster {
             site: member.site,
             incarnation: member.incarnation,
         });
-        self.healers
-            .lock()
-            .expect("the mutex is not poisoned")
-            .insert(member.name, healer.clone());
+        self.healers.lock().insert(member.name, healer.clone());
         healer
     }
 
@@ -341,12 +333,7 @@ impl TestCluster {
     }
 
     fn put_shard(&self, put: pacsvault_ports::peer::PutShard) -> Result<Reply, RequestError> {
-        if self
-            .full_volumes
-            .lock()
-            .expect("the mutex is not poisoned")
-            .contains(&put.volume)
-        {
+        if self.full_volumes.lock().contains(&put.volume) {
             return Err(RequestError::new(
                 Class::Exhausted,
                 ErrorCode::VolumeFull,
@@ -446,13 +433,7 @@ impl Peer for FakePeer {
         let to = target.name.clone().expect("nodes are called by name");
         Box::pin(async move {
             tokio::task::yield_now().await;
-            let is_partitioned = |name: &NodeName| {
-                cluster
-                    .partitioned
-                    .lock()
-                    .expect("the mutex is not poisoned")
-                    .contains(name)
-            };
+            let is_partitioned = |name: &NodeName| cluster.partitioned.lock().contains(name);
             if to != from && (is_partitioned(&to) || is_partitioned(&from)) {
                 return Err(RequestError::new(
                     Class::Retry,
@@ -460,12 +441,7 @@ impl Peer for FakePeer {
                     "no route",
                 ));
             }
-            if cluster
-                .unresponsive
-                .lock()
-                .expect("the mutex is not poisoned")
-                .contains(&to)
-            {
+            if cluster.unresponsive.lock().contains(&to) {
                 let timed_out = cluster.call_timeout.notified();
                 cluster
                     .total_unresponsive_calls
@@ -483,12 +459,7 @@ impl Peer for FakePeer {
                     "no response",
                 ));
             }
-            let healer = cluster
-                .healers
-                .lock()
-                .expect("the mutex is not poisoned")
-                .get(&to)
-                .cloned();
+            let healer = cluster.healers.lock().get(&to).cloned();
             let healer = healer
                 .ok_or_else(|| RequestError::new(Class::Retry, ErrorCode::NotMember, "starting"));
             match request {

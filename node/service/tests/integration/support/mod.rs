@@ -8,7 +8,7 @@ pub mod catalog;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
-        Arc, Mutex, Weak,
+        Arc, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
@@ -39,6 +39,7 @@ use pacsvault_runtime::TokioEnv;
 use pacsvault_service::{
     Dispatcher, LocalVolume, MemberIdentity, Membership, Node, Registry, ReplicaStarter,
 };
+use parking_lot::Mutex;
 
 pub const CLUSTER: ClusterId = ClusterId([7; 16]);
 /// The longest time that a test waits for a condition.
@@ -91,13 +92,13 @@ impl FakeReplica {
     /// Applies `commands` at `time`.
     pub fn apply(&self, time: u64, commands: Vec<Command>) -> Vec<Outcome> {
         self.clock.store(time, Ordering::SeqCst);
-        self.catalog.lock().expect("no panic").apply(time, commands)
+        self.catalog.lock().apply(time, commands)
     }
 }
 
 impl Replica for FakeReplica {
     fn history(&self) -> Option<Arc<History>> {
-        self.history.lock().expect("no panic").clone()
+        self.history.lock().clone()
     }
 
     fn sweep(&self, _: ErasurePoint, _: LogIndex) -> BoxFuture<'static, Result<(), String>> {
@@ -146,11 +147,7 @@ impl Replica for FakeReplica {
             });
         }
         let now = self.clock.load(Ordering::SeqCst);
-        let outcomes = self
-            .catalog
-            .lock()
-            .expect("no panic")
-            .propose(now, proposal);
+        let outcomes = self.catalog.lock().propose(now, proposal);
         if self.loses_next_outcome.swap(false, Ordering::SeqCst) {
             return Box::pin(async {
                 Err(RequestError::new(
@@ -200,36 +197,36 @@ impl Replica for FakeReplica {
     }
 
     fn wait(&self, _: Freshness) -> BoxFuture<'static, Result<LogIndex, RequestError>> {
-        let index = LogIndex(self.catalog.lock().expect("no panic").index);
+        let index = LogIndex(self.catalog.lock().index);
         Box::pin(async move { Ok(index) })
     }
 
     fn layout(&self) -> Option<Arc<Layout>> {
-        self.catalog.lock().expect("no panic").machine.layout()
+        self.catalog.lock().machine.layout()
     }
 
     fn policy(&self) -> Arc<Policy> {
-        self.catalog.lock().expect("no panic").machine.policy()
+        self.catalog.lock().machine.policy()
     }
 
     fn config(&self) -> Arc<ClusterConfig> {
-        self.config.lock().expect("no panic").clone()
+        self.config.lock().clone()
     }
 
     fn staged(&self) -> StagedCommits {
-        self.catalog.lock().expect("no panic").machine.staged()
+        self.catalog.lock().machine.staged()
     }
 
     fn view(&self) -> Arc<dyn View> {
-        Arc::new(self.catalog.lock().expect("no panic").state.clone())
+        Arc::new(self.catalog.lock().state.clone())
     }
 
     fn catalog_time(&self) -> WallMillis {
-        self.catalog.lock().expect("no panic").machine.time()
+        self.catalog.lock().machine.time()
     }
 
     fn status(&self) -> Status {
-        let index = LogIndex(self.catalog.lock().expect("no panic").index);
+        let index = LogIndex(self.catalog.lock().index);
         Status {
             node: self.node_id,
             leader: Some(self.node_id),
@@ -303,23 +300,20 @@ pub struct FakeRegistry {
 
 impl Registry for FakeRegistry {
     fn load(&self) -> Result<Option<Membership>, RequestError> {
-        Ok(self.membership.lock().expect("no panic").clone())
+        Ok(self.membership.lock().clone())
     }
 
     fn save(&self, membership: &Membership) -> Result<(), RequestError> {
-        *self.membership.lock().expect("no panic") = Some(membership.clone());
+        *self.membership.lock() = Some(membership.clone());
         Ok(())
     }
 
     fn pending_joins(&self) -> Result<BTreeSet<String>, RequestError> {
-        Ok(self.pending_joins.lock().expect("no panic").clone())
+        Ok(self.pending_joins.lock().clone())
     }
 
     fn save_pending_joins(&self, addresses: &BTreeSet<String>) -> Result<(), RequestError> {
-        self.pending_joins
-            .lock()
-            .expect("no panic")
-            .clone_from(addresses);
+        self.pending_joins.lock().clone_from(addresses);
         Ok(())
     }
 }
@@ -369,18 +363,12 @@ impl Peer for FakePeers {
             Some(catalog::join(0).name),
             "the node would mistake its own response for that of another node"
         );
-        let behavior = self
-            .behaviors
-            .lock()
-            .expect("no panic")
-            .get(&target.address)
-            .copied();
+        let behavior = self.behaviors.lock().get(&target.address).copied();
         let forwarded = self.forwarded.clone();
         let address = target.address.clone();
         let neighbor = self
             .neighbor
             .lock()
-            .expect("no panic")
             .upgrade()
             .filter(|_| address == NEIGHBOR_ADDRESS);
         Box::pin(async move {
@@ -405,7 +393,7 @@ impl Peer for FakePeers {
                     "lost",
                 )),
                 (Request::Join(join), SeedBehavior::Forwarding) => {
-                    forwarded.lock().expect("no panic").push(join.address);
+                    forwarded.lock().push(join.address);
                     Ok(Reply::Join(JoinResult {
                         node: NodeId(1),
                         cluster: CLUSTER,
@@ -535,7 +523,6 @@ impl TestNode {
         self.peers
             .behaviors
             .lock()
-            .expect("no panic")
             .insert(address.to_owned(), behavior);
     }
 

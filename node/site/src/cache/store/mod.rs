@@ -11,11 +11,7 @@ mod index;
 #[cfg(test)]
 mod tests;
 
-use std::{
-    io,
-    ops::Range,
-    sync::{Arc, Mutex, MutexGuard},
-};
+use std::{io, ops::Range, sync::Arc};
 
 use metrics::counter;
 use pacsvault_model::{
@@ -28,12 +24,10 @@ use pacsvault_ports::{
     disk::{Disk, DiskFile},
     peer::ShardData,
 };
+use parking_lot::{Mutex, MutexGuard};
 
 use self::index::Index;
-use crate::cache::{
-    lock,
-    segment::{self, Extent},
-};
+use crate::cache::segment::{self, Extent};
 
 /// The size at which a segment ends. It bounds the data that is copied to remove one shard.
 const SEGMENT_BYTES_MAX: u64 = 64 << 20;
@@ -168,7 +162,7 @@ impl Store {
     }
 
     fn index(&self) -> MutexGuard<'_, Index> {
-        lock(&self.index)
+        self.index.lock()
     }
 }
 
