@@ -39,8 +39,7 @@ pub struct Selection {
 /// The outcome of a run.
 #[derive(Debug, Default)]
 pub struct Results {
-    /// Names of the tests that passed, including their module paths.
-    passed: Vec<String>,
+    passed: usize,
     failed: Vec<String>,
     skipped: BTreeSet<String>,
     /// The crash points that passing tests exercised.
@@ -124,7 +123,7 @@ pub fn run(selection: &Selection) -> anyhow::Result<Results> {
     );
     println!(
         "tests: {} passed, {} failed, {} skipped",
-        results.passed.len(),
+        results.passed,
         results.failed.len(),
         results.skipped.len()
     );
@@ -251,7 +250,7 @@ fn parse_report(xml: &str) -> anyhow::Result<Results> {
             results.failed.push(name);
             continue;
         }
-        results.passed.push(name);
+        results.passed += 1;
         let lines = test
             .children()
             .filter(is_output)
@@ -279,7 +278,7 @@ mod tests {
                 <testcase name="passes_on_retry"><flakyFailure/></testcase>
             </testsuite></testsuites>"#,
         )?;
-        assert_eq!(results.passed, ["a::passes"]);
+        assert_eq!(results.passed, 1);
         assert_eq!(results.failed, ["fails", "passes_on_retry"]);
         assert_eq!(Vec::from_iter(results.crash_points), ["log.1"]);
         Ok(())
