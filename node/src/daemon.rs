@@ -833,7 +833,7 @@ mod tests {
         fs::write(
             dir.path().join("identity.toml"),
             format!(
-                "format = 2\nname = \"a1\"\ncluster = \"{}\"\nincarnation = \"{}\"\nnode = 4\n",
+                "format = 3\nname = \"a1\"\ncluster = \"{}\"\nincarnation = \"{}\"\nnode = 4\n",
                 ClusterId([7; 16]),
                 Incarnation([1; 16])
             ),

@@ -1,11 +1,13 @@
 //! Implements openraft's channel and mutex traits with Tokio's types, which wake their waiters in
 //! FIFO order.
 
+use std::ops::RangeInclusive;
+
 use openraft_rt::{
     Mpsc, MpscReceiver, MpscSender, MpscWeakSender, Mutex, Oneshot, OneshotSender, OptionalSend,
     SendError, TryRecvError,
 };
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 
 /// A bounded multi-producer, single-consumer channel.
 #[derive(Debug)]
@@ -39,6 +41,10 @@ impl Mpsc for SimMpsc {
     type Sender<T: OptionalSend> = Sender<T>;
     type Receiver<T: OptionalSend> = Receiver<T>;
     type WeakSender<T: OptionalSend> = WeakSender<T>;
+
+    fn buffer_size_range() -> RangeInclusive<usize> {
+        1..=Semaphore::MAX_PERMITS
+    }
 
     fn channel<T: OptionalSend>(buffer: usize) -> (Sender<T>, Receiver<T>) {
         let (sender, receiver) = mpsc::channel(buffer);

@@ -444,7 +444,8 @@ mod tests {
         };
         for edited in [
             format!(
-                "{text}[[secrets.generations]]\nnumber = 4\nfrom_millis = 0\nsecret = '{forged}'"
+                "{text}[[secrets.generations]]\nnumber = 4\nfrom_millis = 0\nsignature = ''\n\
+                 secret = '{forged}'"
             ),
             text.replace("number = 3", "number = 4"),
             replace(&keyring.generations[&2].keys),

@@ -339,10 +339,11 @@ async fn ca_rotation_closes_only_untrusted_connections() {
         .tls
         .reload(&issue(&new, "node-1", new.0.certificate_pem()))
         .expect("node credentials");
-    wait_until("the connection of the unmigrated peer closes", || {
-        server.counters.counts().failed == 1
-    })
-    .await;
+    // The count of failed connections would also include those that the migrated peer has dropped.
+    let closed = async { while call_status(&unmigrated).await.is_ok() {} };
+    tokio::time::timeout(TEST_TIMEOUT, closed)
+        .await
+        .expect("the connection of the unmigrated peer closes");
     assert!(call_status(&unmigrated).await.is_err());
     assert!(call_status(&migrated).await.is_ok());
 }
