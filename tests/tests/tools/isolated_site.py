@@ -239,6 +239,7 @@ class Senders:
         self.object = random.randbytes(1000)
 
         testbed.cli("access grant web/token reader writer")
+        testbed.cli(f"access grant gateway/{gateway.host.name} curator --tenant main --unattended")
         [key] = testbed.cli(f"access key create sender --bucket {BUCKET}")
         session = boto3.Session(key["access_key_id"], key["secret_access_key"], region_name="us-east-1")
         config = Config(proxies={}, retries={"total_max_attempts": 1})

@@ -21,10 +21,10 @@ pub(crate) fn quorum(evidence: &ClusterEvidence, findings: &mut Findings) {
 /// Returns the reason that the cluster cannot commit, if the evidence shows one.
 pub(crate) fn quorum_problem(evidence: &ClusterEvidence) -> Option<String> {
     let Some(leader) = evidence.leader() else {
-        if evidence
-            .responders()
-            .any(|node| node.status.leader.is_some())
-        {
+        // A leader without a majority still sends heartbeats, so its own response overrides those of
+        // its followers.
+        let mut named_leaders = evidence.responders().filter_map(|node| node.status.leader);
+        if named_leaders.any(|leader| evidence.response_of(leader).is_none()) {
             return None;
         }
         let newest = evidence

@@ -346,10 +346,9 @@ fn site_with_a_gateway_depends_on_that_gateway() {
 
 #[test]
 fn no_site_can_store_without_a_leader() {
+    // The followers have not noticed that the leader has lost its majority.
     let mut fixture = Fixture::healthy();
-    for id in 0..6 {
-        fixture.node(id).status.leader = None;
-    }
+    fixture.node(LEADER).status.leader = None;
     fixture.assert_result(Check::Quorum, HealthStatus::Critical, "no leader");
     assert_eq!(fixture.can_store(), [Some(false); 3]);
 }
