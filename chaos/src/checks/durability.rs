@@ -516,7 +516,7 @@ pub(crate) fn version_health_on(
     include: impl Fn(usize) -> bool,
 ) -> Option<Vec<VersionHealth>> {
     let versions = workload.with_model(|model| model.required_versions());
-    inspect_versions(workload, versions, include)
+    inspect_versions(workload, versions, include, current_record)
 }
 
 /// Returns the lost versions that ADR 0005 permits: the leader confirmed a staged write without all
@@ -544,7 +544,14 @@ pub(crate) fn lost_unacknowledged_versions(workload: &Workload) -> Vec<VersionHe
         .filter(|attempt| cluster.logs.is_incomplete_write(attempt.write_id))
         .filter_map(unacknowledged_version)
         .collect();
-    let mut lost = inspect_versions(workload, versions, |_| true).unwrap_or_default();
+    // A version in the trash has no current record, but it is repaired until it is purged.
+    let unpurged_record = |replica: &dyn Replica, version: &RequiredVersion| {
+        let record = &version.acked_record;
+        current_record(replica, version)
+            .or_else(|| record.deleted.is_none().then(|| record.clone()))
+    };
+    let mut lost =
+        inspect_versions(workload, versions, |_| true, unpurged_record).unwrap_or_default();
     lost.retain(|health| !health.recoverable && !health.lost_stripes.is_empty());
     lost
 }
@@ -553,6 +560,7 @@ fn inspect_versions(
     workload: &Workload,
     versions: Vec<RequiredVersion>,
     include: impl Fn(usize) -> bool,
+    record_of: impl Fn(&dyn Replica, &RequiredVersion) -> Option<CommittedVersion>,
 ) -> Option<Vec<VersionHealth>> {
     let replica = workload.cluster.newest_replica_among(&include)?;
     let mut stores = open_crash_images(&workload.cluster);
@@ -565,7 +573,7 @@ fn inspect_versions(
     // The members of a pack share its shards, so each shard is read only once.
     let results = RefCell::new(BTreeMap::new());
     let inspect = |required_version: RequiredVersion| {
-        let committed = current_record(replica.as_ref(), &required_version)?;
+        let committed = record_of(replica.as_ref(), &required_version)?;
         let shards = ExpectedShards::new(&required_version.content, &committed);
         let mut readable = true;
         let mut recoverable = true;
