@@ -2,7 +2,6 @@
 site down in turn. The exit status is that of `pacsvault-workload report`, or 2 if the run could not be completed."""
 
 import argparse
-import os
 import queue
 import secrets
 import shutil
@@ -17,7 +16,7 @@ from random import Random
 
 from .cluster import TOPOLOGIES, Cluster
 from .experiment import Experiment
-from .faults import FAULTS, PROCESS_FAULTS, killed
+from .faults import FAULTS, PROCESS_FAULTS, killed, stay_off_until_now
 from .maintenance import Maintenance
 from .network import Loopback, Network
 from .system import Failure, disable_fsync, enter_namespaces, run
@@ -67,14 +66,18 @@ def create_cluster(options, is_root):
             # The workload sends its token only over TLS. A node certificate is the only kind that is valid for a server.
             cluster.cli(f"security pki issue '{cluster.pki}' --role node web-{host.site} --host {host.address}")
             host.append_config(WEB_TLS.format(cluster.pki / f"node-web-{host.site}"))
-        elif "clock" in options.faults:
-            host.preload_libfaketime(os.environ["PACSVAULT_TEST_FAKETIME"])
 
     network = Network() if is_root else Loopback()
     topology = TOPOLOGIES[options.topology]
     cluster = Cluster(options.binaries.absolute(), options.out / "cluster", network, topology, is_root, prepare_host)
+    # The clock of a provider cannot be set.
+    begins_in_past = "clock" in options.faults and not topology.bucket_sites
+    if "clock" in options.faults:
+        cluster.fake_clocks("-3d" if begins_in_past else "+0")
     cluster.create()
     cluster.cli(f"cluster config set tenants.main.issuer=HOSPITAL {INTERVALS}")
+    if begins_in_past:
+        stay_off_until_now(cluster)
     return cluster
 
 

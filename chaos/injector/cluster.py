@@ -14,7 +14,7 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 from .disk import SIZE_BYTES, Disk
-from .host import Host, http_get
+from .host import Clock, Host, http_get
 from .system import EXIT_WITH_PARENT, Failure, wait_until
 
 NODE_PORT = 7400
@@ -92,9 +92,15 @@ class Cluster:
         self.has_loop_devices = has_loop_devices
         self.prepare_host = prepare_host
         self.hosts = {}
+        self.clock = None
         self.environment = {"HOME": str(directory), "PATH": os.environ["PATH"]}
         self.pki = directory / ".config/pacsvault/pki"
         self.web_token_file = directory / "web-token"
+
+    def fake_clocks(self, offset):
+        """Gives the commands, and each host that is created from now on, a clock that can be set."""
+        self.directory.mkdir(exist_ok=True)
+        self.clock = Clock(self.directory / "clock", self.environment, offset)
 
     def select(self, *roles, site=None):
         """Returns the hosts that have one of `roles`, or any role."""
@@ -155,14 +161,14 @@ class Cluster:
         wait_until("the gateways", self.is_up)
 
     def is_up(self):
-        """Returns whether every node is up with a usable volume, and every gateway can store and read."""
+        """Returns whether every node is up with usable volumes, and every gateway can store and read."""
         status = self.report("status")
         nodes = {node["name"] for node in status.get("nodes", []) if node["state"] == node["layout_state"] == "up"}
         volumes = (status.get("health") or {}).get("volumes", [])
-        serving = {volume["node"] for volume in volumes if volume["state"] == "up"}
+        serving = [volume["node"] for volume in volumes if volume["state"] == "up"]
         return (
             all(host.name in nodes for host in self.members())
-            and all(host.name in serving for host in self.select("node", "object-store"))
+            and all(serving.count(host.name) >= max(1, len(host.volume_dirs)) for host in self.select("node", "object-store"))
             and all(host.is_ready() for host in self.select("gateway"))
         )
 
@@ -173,7 +179,7 @@ class Cluster:
 
     def new_host(self, name, site, role):
         host = Host(self, name, site, role)
-        for path in {"node": [host.data_dir, host.volume_dir], "gateway": []}.get(role, [host.data_dir]):
+        for path in [] if role == "gateway" else [host.data_dir, *host.volume_dirs]:
             path.mkdir(parents=True)
             if self.has_loop_devices:
                 host.disks[path] = Disk(path)
@@ -198,8 +204,8 @@ class Cluster:
 
     def _set_up(self, host, line):
         options = ["--root", host.root, "--name", host.name, "--address", host.address]
-        if host.role == "node":
-            options += ["--disk", host.volume_dir]
+        for path in host.volume_dirs:
+            options += ["--disk", path]
         self.execute([*host.prefix, *self.command(line), *options])
 
     def _create_first_node(self, name):

@@ -37,6 +37,25 @@ class Disk:
         run("umount", self.mount_point)
         self._mount()
 
+    def reattach(self):
+        """Returns as a new device after `fail`, while files are open. The old device can no longer write to it."""
+        run("umount --lazy", self.mount_point)
+        copy = self.image.with_suffix(".copy")
+        run("cp --sparse=always", self.image, copy)
+        copy.rename(self.image)
+        self._mount()
+
+    def set_mode(self, mode):
+        """`mode` is ro or rw."""
+        run(f"mount -o remount,{mode}", self.mount_point)
+
+    def exchange(self, other):
+        """No file may be open."""
+        run("umount", self.mount_point, other.mount_point)
+        self.image, other.image = other.image, self.image
+        self._mount()
+        other._mount()
+
     def replace(self):
         run("umount --lazy", self.mount_point)
         self.insert_new()

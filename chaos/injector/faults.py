@@ -1,4 +1,7 @@
-"""The faults. Each function injects one, ends it as an operator would, and returns when all hosts are up again."""
+"""The faults. Each function injects one, ends it, and returns when all hosts are up again.
+
+Only a fault that destroys a disk may run a command to end it.
+"""
 
 import contextlib
 import itertools
@@ -70,15 +73,24 @@ def choose_link(cluster, random):
 def choose_disk(cluster, random):
     host = choose_node(cluster, random)
     disk = random.choice(list(host.disks.values()))
-    return f"the {'volume' if disk.mount_point == host.volume_dir else 'data directory'} of {host.name}", host, disk
+    return f"{'the data directory' if disk.mount_point == host.data_dir else 'a volume'} of {host.name}", disk
 
 
-def unfence(cluster, host):
-    """Follows docs/runbooks/volume-down.md. Returns whether all hosts are up."""
-    for volume in cluster.report("storage repair status").get("volumes", []):
-        if volume["state"] == "fenced" and volume["id"] in (host.data_dir / "identity.toml").read_text():
-            cluster.cli(f"node volume unfence {volume['id']}", check=False)
-    return cluster.is_up()
+def volumes_of(hosts):
+    return [host.disks[path] for host in hosts for path in host.volume_dirs]
+
+
+def choose_storage_site(cluster, random):
+    site = random.choice(cluster.topology.storage_sites)
+    return site, cluster.select("node", site=site)
+
+
+def stay_off_until_now(cluster):
+    """A cluster that was created in the past is stopped, and starts again at the true time, which the workload uses."""
+    with killed(cluster.select()):
+        for owner in [cluster, *cluster.select()]:
+            owner.clock.set("+0")
+    wait_until("all hosts to be up", cluster.is_up)
 
 
 @fault
@@ -112,13 +124,13 @@ def rolling_outage(experiment, random):
 
 @fault
 def clock(experiment, random):
-    """The clock of a node is wrong by minutes, days or years."""
+    """The clock of a node is wrong by minutes, days or years. The run also begins with three days without power."""
     host = choose_node(experiment.cluster, random)
     offset = random.choice("+-") + random.choice(["10m", "3d", "2y"])
     with failure(experiment, f"Shift the clock of {host.name} by {offset}"):
-        host.set_clock(offset)
+        host.clock.set(offset)
         experiment.hold(random)
-        host.set_clock("+0")
+        host.clock.set("+0")
 
 
 @fault
@@ -209,19 +221,51 @@ def slow_link(experiment, random):
 @fault
 def io_error(experiment, random):
     """A disk returns EIO until it is mounted again."""
-    name, host, disk = choose_disk(experiment.cluster, random)
+    name, disk = choose_disk(experiment.cluster, random)
     with failure(experiment, f"Fail {name}"):
         disk.fail()
         experiment.hold(random)
-        with killed([host]):
-            disk.remount()
-        wait_until("the volume to be in service", lambda: unfence(experiment.cluster, host), interval_s=1)
+        disk.reattach()
+
+
+@fault
+def site_io_error(experiment, random):
+    """All volumes of a site return EIO, as during the failover of a SAN."""
+    site, hosts = choose_storage_site(experiment.cluster, random)
+    with failure(experiment, f"Fail the volumes of site {site}"):
+        for disk in volumes_of(hosts):
+            disk.fail()
+        experiment.hold(random)
+        for disk in volumes_of(hosts):
+            disk.reattach()
+
+
+@fault
+def read_only_mounts(experiment, random):
+    """A site restarts with read-only volumes, which become writable later."""
+    site, hosts = choose_storage_site(experiment.cluster, random)
+    with failure(experiment, f"Mount the volumes of site {site} read-only", down=[site]):
+        with killed(hosts):
+            for disk in volumes_of(hosts):
+                disk.set_mode("ro")
+        experiment.hold(random)
+        for disk in volumes_of(hosts):
+            disk.set_mode("rw")
+
+
+@fault
+def exchanged_mounts(experiment, random):
+    """A node restarts, and finds each of its volumes at the mount point of the other."""
+    host = random.choice(experiment.cluster.select("node"))
+    with failure(experiment, f"Exchange the volumes of {host.name}"), killed([host]):
+        first, second = volumes_of([host])
+        first.exchange(second)
 
 
 @fault
 def disk_stall(experiment, random):
     """A disk stops completing writes."""
-    name, _, disk = choose_disk(experiment.cluster, random)
+    name, disk = choose_disk(experiment.cluster, random)
     with failure(experiment, f"Stall {name}"), disk.frozen():
         experiment.hold(random)
 
@@ -229,7 +273,7 @@ def disk_stall(experiment, random):
 @fault
 def disk_full(experiment, random):
     """Another program fills a disk."""
-    name, _, disk = choose_disk(experiment.cluster, random)
+    name, disk = choose_disk(experiment.cluster, random)
     with failure(experiment, f"Fill {name}"), disk.full():
         # Health is rightly OK while the other volumes keep every write fully redundant.
         experiment.hold(random, expects_warning=False)
@@ -239,8 +283,8 @@ def disk_full(experiment, random):
 def bit_flips(experiment, random):
     """A volume is corrupted silently, and scrubbed later."""
     host = random.choice(experiment.cluster.select("node"))
-    with failure(experiment, f"Corrupt the volume of {host.name}"):
-        host.disks[host.volume_dir].flip_bits(random, count=30)
+    with failure(experiment, f"Corrupt a volume of {host.name}"):
+        random.choice(volumes_of([host])).flip_bits(random, count=30)
         experiment.hold(random, expects_warning=False)
         # The command fails because it finds corruption.
         experiment.cluster.cli(f"storage scrub start --node {host.name} --wait", check=False)
@@ -250,9 +294,22 @@ def bit_flips(experiment, random):
 def wipe(experiment, random):
     """The disk of a volume dies, and is replaced with an empty one."""
     host = random.choice(experiment.cluster.select("node"))
-    disk = host.disks[host.volume_dir]
-    with failure(experiment, f"Wipe the volume of {host.name}"):
+    disk = random.choice(volumes_of([host]))
+    with failure(experiment, f"Wipe a volume of {host.name}"):
         disk.fail()
         experiment.hold(random)
         disk.replace()
-        experiment.cluster.execute([*host.prefix, *host.command, "add-volume", host.volume_dir, "--replace"])
+        experiment.cluster.execute([*host.prefix, *host.command, "add-volume", disk.mount_point, "--replace"])
+
+
+@fault
+def lost_metadata(experiment, random):
+    """The disk of a node's data directory dies, and is replaced with an empty one."""
+    host = random.choice(experiment.cluster.select("node"))
+    disk = host.disks[host.data_dir]
+    with failure(experiment, f"Wipe the data directory of {host.name}"):
+        disk.fail()
+        experiment.hold(random)
+        with killed([host]):
+            disk.replace()
+            experiment.cluster.execute([*host.prefix, *host.command, "--reset-replica"])

@@ -2,6 +2,7 @@
 
 import contextlib
 import http.client
+import os
 import signal
 import subprocess
 import threading
@@ -25,6 +26,21 @@ def http_get(address, path):
             return None, str(error)
 
 
+class Clock:
+    """The wall clock of the processes that are started with `environment`."""
+
+    def __init__(self, path, environment, offset):
+        self.path = path
+        self.set(offset)
+        environment |= {"LD_PRELOAD": os.environ["PACSVAULT_TEST_FAKETIME"], "FAKETIME_TIMESTAMP_FILE": str(path)}
+        environment |= {"FAKETIME_CACHE_DURATION": "1", "FAKETIME_DONT_FAKE_MONOTONIC": "1", "NO_FAKE_STAT": "1"}
+
+    def set(self, offset):
+        self.offset = offset
+        self.path.with_suffix(".new").write_text(offset)
+        self.path.with_suffix(".new").rename(self.path)
+
+
 class Host:
     """`role` is node, witness, object-store, gateway or provider. A new host is stopped."""
 
@@ -38,7 +54,8 @@ class Host:
         self.config_path = self.root / f"etc/pacsvault/{service}.toml"
         self.keys_dir = self.config_path.with_suffix("")
         self.data_dir = self.root / "var/lib/pacsvault"
-        self.volume_dir = self.root / "srv/disk-1"
+        volume_count = (role == "node") * (2 if cluster.has_loop_devices else 1)
+        self.volume_dirs = [self.root / f"srv/disk-{number + 1}" for number in range(volume_count)]
         self.log_path = cluster.directory / f"{name}.log"
         self.command = [cluster.binaries / f"pacsvault-{service}", "--config", self.config_path]
         self.environment = dict(cluster.environment)
@@ -49,6 +66,8 @@ class Host:
         self.stop_count = 1
         self.changed = threading.Condition()
         self.root.mkdir(exist_ok=True)
+        if cluster.clock:
+            self.clock = Clock(self.root / "clock", self.environment, cluster.clock.offset)
         threading.Thread(target=self._supervise, daemon=True).start()
 
     def config(self):
@@ -72,16 +91,6 @@ class Host:
         status, text = self.get("/readyz")
         # A gateway is also ready while it can only read or only store.
         return status == 200 and "cannot" not in text
-
-    def preload_libfaketime(self, library):
-        """Enables `set_clock` from the next start."""
-        self.set_clock("+0")
-        self.environment |= {"LD_PRELOAD": library, "FAKETIME_TIMESTAMP_FILE": str(self.root / "clock")}
-        self.environment |= {"FAKETIME_CACHE_DURATION": "1", "FAKETIME_DONT_FAKE_MONOTONIC": "1", "NO_FAKE_STAT": "1"}
-
-    def set_clock(self, offset):
-        (self.root / "clock.new").write_text(offset)
-        (self.root / "clock.new").rename(self.root / "clock")
 
     def start(self):
         with self.changed:

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt, future::BoxFuture};
 use pacsvault_client::{gateway::for_client, outgoing::FileStream, v1};
 use pacsvault_dicom::{Attribute, transfer_syntax::EXPLICIT_LITTLE, validation::AffectedSop};
-pub use pacsvault_imaging::accept::{AcceptError, Accepted};
+pub use pacsvault_imaging::accept::{AcceptError, Accepted, Hold};
 use pacsvault_imaging::accept::{Incoming, Route, Sender};
 use pacsvault_model::{config::Peer, ids::Uid};
 use tokio::sync::Mutex;
@@ -26,6 +26,8 @@ pub struct IngestOptions<'a> {
     pub default_issuer: &'a str,
     /// Whether the gateway accepts rejection notes. The cluster also applies the access policy.
     pub may_reject: bool,
+    /// How long the instance waits for a temporary condition to end.
+    pub hold: Hold,
 }
 
 /// Stores the DICOM file that `file` yields, and adds its entry to the instance index.
@@ -64,8 +66,9 @@ pub async fn ingest(
         )));
     }
 
-    let result = match gateway.monitor.admit_write().await {
-        Ok(()) => store(gateway, incoming, peer).await,
+    let hold = options.hold;
+    let result = match hold.run(|| gateway.monitor.admit_write()).await {
+        Ok(()) => store(gateway, incoming, peer, hold).await,
         Err(error) => Err(AcceptError::Cluster(
             Box::new(incoming.header().clone()),
             error,
@@ -81,6 +84,7 @@ async fn store(
     gateway: &Gateway,
     incoming: Incoming,
     peer: &Peer,
+    hold: Hold,
 ) -> Result<Accepted, AcceptError> {
     let data_set = incoming.data_set();
     let builder = Arc::new(Mutex::new(Some(EntryBuilder::new(
@@ -99,7 +103,7 @@ async fn store(
     });
     let accepted = incoming
         .with_transcoder(decode)
-        .accept(&gateway.client, Route::Store)
+        .accept(&gateway.client, Route::Store(hold))
         .await?;
     let output = &accepted.output;
     if !accepted.is_equivalent && output.receipt.key.is_instance() {

@@ -461,9 +461,6 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
     watcher
         .start(opened.absent)
         .context("cannot start the thread that opens new volumes")?;
-    for (volume, reason) in &opened.failed {
-        node.volumes().mark_previously_failed(*volume, reason);
-    }
     let signer = Arc::new(CertificateSigner::new(&credentials)?);
     let guard = guard::start(
         &node,
@@ -833,7 +830,7 @@ mod tests {
         fs::write(
             dir.path().join("identity.toml"),
             format!(
-                "format = 3\nname = \"a1\"\ncluster = \"{}\"\nincarnation = \"{}\"\nnode = 4\n\
+                "format = 4\nname = \"a1\"\ncluster = \"{}\"\nincarnation = \"{}\"\nnode = 4\n\
                  initialized_cluster = false\nstores_created = false\n[volumes]\n",
                 ClusterId([7; 16]),
                 Incarnation([1; 16])

@@ -39,7 +39,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 const IDENTITY_FILE_NAME: &str = "identity.toml";
 /// The format of the data directory, which covers the identity file, the Raft log, the catalog and
 /// its history. See "Compatibility" in `CONTRIBUTING.md` for when to raise it.
-const DATA_DIRECTORY_FORMAT: u32 = 3;
+const DATA_DIRECTORY_FORMAT: u32 = 4;
 
 /// The part of the identity file that is the same in every format.
 #[derive(Deserialize)]
@@ -201,11 +201,21 @@ impl IdentityFile {
             .transpose()
     }
 
-    /// Durably records that `path` contains `volume`.
+    /// Durably records that `path` contains `volume`. If that volume was recorded at another path, the
+    /// two paths exchange their records, so that neither looks like a new disk.
     pub fn record_volume(&self, path: &Path, volume: VolumeId) -> Result<(), RequestError> {
-        self.content()
-            .volumes
-            .insert(path.display().to_string(), volume.to_string());
+        let path = path.display().to_string();
+        let volume = volume.to_string();
+        {
+            let volumes = &mut self.content().volumes;
+            if let Some(displaced) = volumes.insert(path.clone(), volume.clone())
+                && let Some((_, other)) = volumes
+                    .iter_mut()
+                    .find(|(other_path, other)| **other_path != path && **other == volume)
+            {
+                *other = displaced;
+            }
+        }
         self.write()
     }
 
@@ -292,6 +302,11 @@ pub fn recorded_volumes(dir: &Path) -> BTreeMap<PathBuf, VolumeId> {
 /// Like [`recorded_volumes`], for the incarnation.
 pub fn recorded_incarnation(dir: &Path) -> Option<Incarnation> {
     read_record::<IdentityRecord>(dir)?.incarnation.parse().ok()
+}
+
+/// Returns whether the data directory belongs to a member of a cluster.
+pub fn has_joined(dir: &Path) -> bool {
+    read_record::<IdentityRecord>(dir).map_or(!is_unused(dir), |record| record.node.is_some())
 }
 
 fn read_record<T: DeserializeOwned>(dir: &Path) -> Option<T> {

@@ -97,7 +97,8 @@ struct Arguments {
     ///
     /// Stop the node first. The node keeps its identity and its volumes, and receives the catalog
     /// from the leader, so a majority of the voters must be available without it. The old files are
-    /// kept until the new replica is verified. See docs/runbooks/catalog-corruption.md.
+    /// kept until the new replica is verified. If the data directory is empty because its disk was
+    /// replaced, the node rejoins with its volumes. See docs/runbooks/catalog-corruption.md.
     #[arg(long, conflicts_with_all = ["check", "forget_volume", "ok_to_stop", "unsafe_recover"])]
     reset_replica: bool,
     /// Request the cluster's permission to stop this node, then exit.
@@ -315,7 +316,16 @@ fn start(arguments: &Arguments, log_rate_limiter: log::LogRateLimiter) -> anyhow
         return Ok(());
     }
     if arguments.reset_replica {
-        quarantine::reset_replica(&config, credentials::load(&config)?.cluster())?;
+        let cluster = credentials::load(&config)?.cluster();
+        if !config.volumes.is_empty() && !identity::has_joined(&config.data_dir) {
+            volumes::inherit(&config, cluster)?;
+            println!(
+                "At the next start, this node rejoins the cluster with its volumes, and receives \
+                 the catalog from the leader."
+            );
+            return Ok(());
+        }
+        quarantine::reset_replica(&config, cluster)?;
         println!(
             "The next start sets this node's Raft log and catalog aside, and receives new ones \
              from the leader. The volumes are not changed."

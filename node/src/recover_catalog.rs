@@ -27,6 +27,8 @@
 //! profiles of studies, drains, patient merges and updates, rejections, and deletions whose shards
 //! were not yet garbage collected. Recently deleted objects and rejected instances therefore
 //! reappear, and a write that was never acknowledged may become visible.
+//! A replacement that was refused leaves shards too, so the study of an instance with several
+//! contents is withheld until an operator has chosen one.
 //! Recovery places a legal hold on every tenant that has recovered objects, because the former
 //! holds are unknown.
 
@@ -788,18 +790,39 @@ struct RecoverySummary {
     versions_by_key: BTreeMap<ObjectKey, RecoveredVersions>,
 }
 
-/// Tracks the versions of one key, so that recovery can make the newest content current.
+/// Tracks the versions of one key, so that recovery can make the right content current.
 ///
 /// Writes are committed in the order of their IDs. Re-encoding gives old content a new write ID, and
 /// all members of a pack are committed together, so the version that was committed last may not
 /// have the newest content.
+#[derive(Default)]
 struct RecoveredVersions {
-    /// The rank of the newest content, and the ID of the write that encrypted it.
-    recency: (Rank, WriteId),
-    /// The version that has the newest content.
-    newest_content: VersionNumber,
+    /// The number and the content ID of each version, from the oldest content to the newest.
+    by_recency: BTreeMap<Recency, (VersionNumber, Digest)>,
     /// The version that was committed last.
     last_committed: VersionNumber,
+}
+
+/// The rank of some content, and the ID of the write that encrypted it.
+type Recency = (Rank, WriteId);
+
+impl RecoveredVersions {
+    /// Returns the version to make current, followed by those that need a review.
+    ///
+    /// The newest content of an instance may have been refused, so its first content stays current.
+    fn choices(&self, key: &ObjectKey) -> Vec<VersionNumber> {
+        let mut choices: Vec<(VersionNumber, Digest)> = Vec::new();
+        for &(version, content_id) in self.by_recency.values() {
+            if !key.is_instance() {
+                choices.clear();
+            }
+            match choices.iter_mut().find(|(_, other)| *other == content_id) {
+                Some(choice) => choice.0 = version,
+                None => choices.push((version, content_id)),
+            }
+        }
+        choices.into_iter().map(|(version, _)| version).collect()
+    }
 }
 
 impl RecoverySummary {
@@ -807,18 +830,11 @@ impl RecoverySummary {
         &mut self,
         key: &ObjectKey,
         version: VersionNumber,
-        recency: (Rank, WriteId),
+        content_id: Digest,
+        recency: Recency,
     ) {
-        let first = RecoveredVersions {
-            recency,
-            newest_content: version,
-            last_committed: version,
-        };
-        let versions = self.versions_by_key.entry(key.clone()).or_insert(first);
-        if recency >= versions.recency {
-            versions.recency = recency;
-            versions.newest_content = version;
-        }
+        let versions = self.versions_by_key.entry(key.clone()).or_default();
+        versions.by_recency.insert(recency, (version, content_id));
         versions.last_committed = version;
     }
 
@@ -826,13 +842,20 @@ impl RecoverySummary {
         *self.skipped.entry(reason.to_owned()).or_default() += 1;
     }
 
-    /// Returns each key whose last committed version does not have the newest content, together
-    /// with the version that does.
+    /// Returns each key whose last committed version must not stay current, together with the version
+    /// that replaces it.
     fn keys_to_revert(&self) -> impl Iterator<Item = (&ObjectKey, VersionNumber)> {
-        self.versions_by_key
-            .iter()
-            .filter(|(_, versions)| versions.newest_content != versions.last_committed)
-            .map(|(key, versions)| (key, versions.newest_content))
+        self.versions_by_key.iter().filter_map(|(key, versions)| {
+            let current = *versions.choices(key).first()?;
+            (current != versions.last_committed).then_some((key, current))
+        })
+    }
+
+    fn versions_to_review(&self) -> impl Iterator<Item = (&ObjectKey, VersionNumber)> {
+        self.versions_by_key.iter().flat_map(|(key, versions)| {
+            let others = versions.choices(key).into_iter().skip(1);
+            others.map(move |version| (key, version))
+        })
     }
 
     fn print(&self) {
@@ -870,7 +893,15 @@ impl RecoverySummary {
         for (reason, count) in self.skipped.iter().take(REPORT_LINES_MAX) {
             println!("Skipped {count} writes: {reason}");
         }
-        let mut reverted = self.keys_to_revert().peekable();
+        let review_count = self.versions_to_review().count();
+        if review_count > 0 {
+            println!(
+                "{review_count} versions differ from the first content of their instances. Their \
+                 studies are withheld until you decide the items of `pacsvault cluster rewind list`"
+            );
+        }
+        let reverted = self.keys_to_revert();
+        let mut reverted = reverted.filter(|(key, _)| !key.is_instance()).peekable();
         if reverted.peek().is_some() {
             println!(
                 "Packing or re-encoding changed the order of some versions. The most recently \
@@ -1060,6 +1091,10 @@ impl CatalogRebuilder {
             )
             .await?;
         }
+        for (key, version) in summary.versions_to_review() {
+            self.execute(GovernanceCommand::ReviewVersion(key.clone(), version).into())
+                .await?;
+        }
         self.execute(GovernanceCommand::SetPolicy(Policy::fallback()).into())
             .await?;
         // The former legal holds and retention dates are unknown, so place a legal hold on every
@@ -1099,7 +1134,12 @@ impl CatalogRebuilder {
                         created,
                     } => {
                         let recency = (*rank, commit.encryption.write_id);
-                        summary.record_version(&commit.key, committed.version, recency);
+                        summary.record_version(
+                            &commit.key,
+                            committed.version,
+                            commit.content_id,
+                            recency,
+                        );
                         summary.committed += u64::from(created);
                         summary.duplicates += u64::from(!created);
                     }
@@ -1136,7 +1176,12 @@ impl CatalogRebuilder {
             Some(Outcome::Committed { .. }) => {
                 summary.packs += 1;
                 for (member, rank) in members {
-                    summary.record_version(&member.key, member.version, (rank, pack_id));
+                    summary.record_version(
+                        &member.key,
+                        member.version,
+                        member.content_id,
+                        (rank, pack_id),
+                    );
                     summary.committed += 1;
                 }
             }

@@ -1,5 +1,6 @@
-//! Opens the disks that appear while the node is running: those that were missing at startup, and
-//! those that `pacsvault-node add-volume` has prepared.
+//! Opens the disks that appear while the node is running: those that were missing at startup,
+//! those that were mounted again after a failure, and those that `pacsvault-node add-volume` has
+//! prepared.
 
 use std::{
     collections::BTreeMap,
@@ -78,7 +79,10 @@ impl VolumeWatcher {
     ) -> anyhow::Result<Option<Warning>> {
         let path = &volume.path;
         if let Some(old) = self.open.get(path) {
-            if !path.join(REQUEST_FILE).exists() || path.join(VOLUME_FILE).exists() {
+            let is_replaced = path.join(REQUEST_FILE).exists() && !path.join(VOLUME_FILE).exists();
+            let is_remounted =
+                self.node.volumes().is_detached(*old) && path.join(VOLUME_FILE).exists();
+            if !is_replaced && !is_remounted {
                 return Ok(None);
             }
             self.node.volumes().remove(*old);
@@ -102,9 +106,6 @@ impl VolumeWatcher {
                 self.open.values().all(|open| *open != id),
                 "it is a copy of volume {id}"
             );
-            if let Some(reason) = opened.failed.get(&id) {
-                local.mark_previously_failed(id, reason);
-            }
             local.set_path(id, path.display().to_string());
             local.add(volume);
             self.open.insert(path.clone(), id);

@@ -2,16 +2,15 @@
 //!
 //! # Invariants
 //!
-//! - A path that contained a volume must contain the same volume. An empty mount point is never
-//!   formatted as a new disk.
-//! - A recorded volume that is missing or unreadable is skipped, so a failed disk does not take
-//!   down its node. The cluster detects that the volume is unavailable and rebuilds its shards.
-//! - Startup fails if a path contains a different volume than the recorded one, or if the path of a
-//!   new volume contains unrelated files. Both indicate an operator error.
+//! - A volume is identified by its identity file, and a path only says where to look. An empty mount
+//!   point is never formatted as a new disk.
+//! - A path with a recorded volume is skipped if its disk is missing, unreadable or that of another
+//!   node, so a failed disk does not take down its node. The cluster detects that the volume is
+//!   unavailable and rebuilds its shards.
+//! - Startup fails if the path of a new volume contains unrelated files, which indicates an operator
+//!   error.
 //! - Startup also fails if the process lacks the permissions, file descriptors or memory to open a
 //!   volume. Skipping the volume would needlessly rebuild all of its shards elsewhere.
-//! - A volume that failed during a previous run is reported in [`OpenedVolumes::failed`], so that
-//!   the node can fence it before it accepts writes.
 
 use std::{
     collections::BTreeMap,
@@ -30,8 +29,8 @@ use pacsvault_ports::{
 };
 use pacsvault_service::LocalVolume;
 use pacsvault_volume::{
-    FileDisk, Identity, IoErrorCause, Options, Owner, RecoveryReport, ResourceShortage, Store,
-    Volume, file_disk::FileDiskOptions,
+    FileDisk, Identity, IoErrorCause, Options, Owner, ResourceShortage, Store, Volume,
+    file_disk::FileDiskOptions,
 };
 
 use crate::{
@@ -47,17 +46,9 @@ pub(crate) const REQUEST_FILE: &str = "volume.new";
 /// the disk is not mounted, because an empty mount point is often accessible only to root.
 const CHECK_MOUNT_HINT: &str = "check that the disk is mounted; if it is";
 
-/// The kernel may remount a file system read-only after an I/O error.
-const READ_ONLY_HINT: &str = "the file system is read-only, usually because of an I/O error (see \
-                              dmesg); unmount it, check it with fsck, mount it read-write and \
-                              start the node again";
-
 /// The result of opening a node's volumes.
 pub struct OpenedVolumes {
-    /// All volumes that were opened, including those in `failed`.
     pub volumes: BTreeMap<VolumeId, LocalVolume>,
-    /// Volumes that failed during a previous run and must not accept writes, with the reason.
-    pub failed: BTreeMap<VolumeId, String>,
     /// One warning for each volume that was skipped.
     pub absent: Vec<Warning>,
     pub paths: BTreeMap<PathBuf, VolumeId>,
@@ -75,7 +66,6 @@ pub fn open_all(
     env: &SharedEnv,
 ) -> anyhow::Result<OpenedVolumes> {
     let mut volumes = BTreeMap::new();
-    let mut failed = BTreeMap::new();
     let mut absent = Vec::new();
     let mut paths = BTreeMap::new();
     let opener = VolumeOpener {
@@ -87,7 +77,7 @@ pub fn open_all(
     };
     for volume_config in &config.volumes {
         let opened = opener.open(volume_config);
-        let (local_volume, recovery) = match opened {
+        let local_volume = match opened {
             Ok(opened) => opened,
             Err(OpenVolumeError::Absent(error)) => {
                 absent.push(missing_warning(&volume_config.path, &error));
@@ -101,12 +91,10 @@ pub fn open_all(
             }
         };
         let id = local_volume.volume.id();
-        if recovery.was_poisoned {
-            let text = format!(
-                "a write or sync on {} failed during a previous run of this node",
-                volume_config.path.display()
-            );
-            failed.insert(id, text);
+        if volumes.contains_key(&id) {
+            let error = anyhow::anyhow!("it is a copy of volume {id}");
+            absent.push(missing_warning(&volume_config.path, &error));
+            continue;
         }
         volumes.insert(id, local_volume);
         paths.insert(volume_config.path.clone(), id);
@@ -114,7 +102,6 @@ pub fn open_all(
 
     Ok(OpenedVolumes {
         volumes,
-        failed,
         absent,
         paths,
     })
@@ -158,8 +145,8 @@ pub fn check(config: &Config, cluster: ClusterId) -> anyhow::Result<()> {
     {
         let text = format!(
             "{} is empty, but {} is in use as volume {volume} of node {}; mount the disk of \
-             data_dir or restore its contents. If they are permanently lost, the node must join \
-             as a new node with empty volumes; see docs/runbooks/replace-lost-node.md",
+             data_dir. If that disk is permanently lost, run `pacsvault-node --reset-replica` to \
+             rejoin with the volumes; see docs/runbooks/replace-lost-node.md",
             config.data_dir.display(),
             path.display(),
             config.name
@@ -206,6 +193,35 @@ pub fn check(config: &Config, cluster: ClusterId) -> anyhow::Result<()> {
 fn own_volume_at(path: &Path, config: &Config, cluster: ClusterId) -> Option<Identity> {
     let identity = Identity::decode(&fs::read(path.join(VOLUME_FILE)).ok()?).ok()?;
     (identity.cluster == cluster && identity.node == config.name).then_some(identity)
+}
+
+/// Records the node's volumes in a new data directory, so that it rejoins the cluster with them as a
+/// new Raft replica.
+///
+/// # Errors
+///
+/// Fails unless every configured path contains a volume of this node. An empty mount point would
+/// otherwise be formatted.
+pub fn inherit(config: &Config, cluster: ClusterId) -> anyhow::Result<()> {
+    let mut found = Vec::new();
+    for VolumeConfig { path, .. } in &config.volumes {
+        let identity = own_volume_at(path, config, cluster).with_context(|| {
+            format!(
+                "{} does not contain a volume of node {}; mount its disk, or remove it from the \
+                 configuration if it is permanently lost",
+                path.display(),
+                config.name
+            )
+        })?;
+        found.push((path, identity.volume));
+    }
+    // If this is interrupted, `check` rejects the unrecorded volumes, and it can be repeated.
+    let incarnation = Incarnation(rand::random());
+    let identity = IdentityFile::open(&config.data_dir, &config.name, cluster, incarnation)?;
+    for (path, volume) in found {
+        identity.record_volume(path, volume)?;
+    }
+    Ok(())
 }
 
 /// Removes the record of the volume at `path` from the identity file, and returns the volume's ID.
@@ -264,10 +280,7 @@ struct VolumeOpener<'a> {
 }
 
 impl VolumeOpener<'_> {
-    fn open(
-        &self,
-        volume_config: &VolumeConfig,
-    ) -> Result<(LocalVolume, RecoveryReport), OpenVolumeError> {
+    fn open(&self, volume_config: &VolumeConfig) -> Result<LocalVolume, OpenVolumeError> {
         let path = &volume_config.path;
         let request = path.join(REQUEST_FILE);
         if request.exists() {
@@ -292,17 +305,11 @@ impl VolumeOpener<'_> {
                 OpenVolumeError::Rejected(anyhow::Error::new(error).context(shortage.remedy()))
             }
             IoErrorCause::DiskFull | IoErrorCause::Media => {
-                let read_only = error.kind() == ErrorKind::ReadOnlyFilesystem;
                 let error = pacsvault_volume::Error::Open {
                     step: "access the volume directory",
                     source: Arc::new(error),
                 };
                 let error = anyhow::Error::new(error);
-                let error = if read_only {
-                    error.context(READ_ONLY_HINT)
-                } else {
-                    error
-                };
                 if recorded_id.is_some() {
                     OpenVolumeError::Absent(error)
                 } else {
@@ -377,15 +384,10 @@ impl VolumeOpener<'_> {
                         }
                     }
                 }
+                _ if recorded_id.is_some() => OpenVolumeError::Absent(error.into()),
                 _ => OpenVolumeError::Rejected(error.into()),
             })?;
         let volume = store.volume();
-        if let Some(recorded_id) = recorded_id.filter(|recorded_id| *recorded_id != volume) {
-            return Err(OpenVolumeError::Rejected(anyhow::anyhow!(
-                "expected volume {recorded_id} at this path but found volume {volume}; mount the \
-                 correct disk, or configure a different path for this one"
-            )));
-        }
         // If a crash occurs before this point, the path contains a valid but unrecorded volume, and
         // the next start records it.
         self.identity.record_volume(path, volume)?;
@@ -400,16 +402,12 @@ impl VolumeOpener<'_> {
             discarded_records = recovery.void_records,
             corrupt_regions = recovery.corrupt_ranges,
             corrupt_segments = recovery.damaged_segments,
-            previously_failed = recovery.was_poisoned,
             "volume opened"
         );
-        Ok((
-            LocalVolume {
-                volume: Arc::new(Volume::new(store, self.env.clone())),
-                capacity_bytes,
-            },
-            recovery,
-        ))
+        Ok(LocalVolume {
+            volume: Arc::new(Volume::new(store, self.env.clone())),
+            capacity_bytes,
+        })
     }
 
     fn random_bytes(&self) -> [u8; 16] {
@@ -475,25 +473,6 @@ mod tests {
         .expect("the identity file opens");
         let env: SharedEnv = TokioEnv::current();
         open_all(&config, CLUSTER, &identity, &env).expect("opening succeeds")
-    }
-
-    #[tokio::test]
-    async fn previously_failed_volume_is_reported_at_every_start() {
-        let dir = tempfile::tempdir().expect("a temporary directory is created");
-        let fresh = open(dir.path());
-        let id = *fresh.volumes.keys().next().expect("one volume is open");
-        assert!(fresh.failed.is_empty());
-        drop(fresh);
-        // The store creates this marker file when a sync fails.
-        fs::write(dir.path().join("v1/volume.poisoned"), b"").expect("the marker file is written");
-        for _ in 0..2 {
-            let opened = open(dir.path());
-            assert_eq!(opened.failed.keys().collect::<Vec<_>>(), [&id]);
-            assert!(
-                opened.volumes.contains_key(&id),
-                "the volume remains readable"
-            );
-        }
     }
 
     #[tokio::test]
@@ -587,6 +566,13 @@ mod tests {
             "{message}"
         );
         drop(competing_disk);
+        // The disks exchange their mount points.
+        for (from, to) in [("v1", "moved"), ("v2", "v1"), ("moved", "v2")] {
+            fs::rename(dir.path().join(from), dir.path().join(to)).expect("the volume is moved");
+        }
+        check(&config, CLUSTER).expect("the configuration is accepted");
+        let exchanged = start().expect("the node starts").volumes;
+        assert_eq!(Vec::from_iter(exchanged.into_keys()), original_ids);
         // An empty mount point may be inaccessible. Root bypasses permissions, so skip this check
         // for root.
         let set_mode = |mode| {

@@ -88,6 +88,7 @@ pub(crate) struct Faults {
     pub(crate) thin_full: bool,
     /// Whether every read fails.
     pub(crate) unreadable: bool,
+    pub(crate) read_only: bool,
 }
 
 /// Whether a call needs a new file descriptor.

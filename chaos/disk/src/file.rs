@@ -35,6 +35,8 @@ struct Content {
     durable: Sectors,
     /// For each unsynced write, the resulting contents of the sectors that it touched.
     pending: Vec<Vec<(u64, Sector)>>,
+    /// Whether a failed sync has left data in `visible` that no later sync persists.
+    has_dropped_writes: bool,
     /// Sectors with a latent error.
     unreadable: BTreeSet<u64>,
     /// The contents of each sector before its last sync.
@@ -105,6 +107,7 @@ impl Inode {
             visible: Sectors::new(),
             durable: Sectors::new(),
             pending: Vec::new(),
+            has_dropped_writes: false,
             unreadable: BTreeSet::new(),
             previous: BTreeMap::new(),
             stale: BTreeMap::new(),
@@ -284,11 +287,23 @@ impl Inode {
     }
 
     /// Simulates a failed sync. An arbitrary part of the pending writes becomes durable. The rest
-    /// stays visible, but no later sync persists it.
+    /// stays visible until the file is opened again, but no later sync persists it.
     pub(crate) fn fail_sync(&self, random: &mut Random, torn_unit_bytes: usize) {
         let mut content = self.content();
         let pending = std::mem::take(&mut content.pending);
         persist_random_subset(&mut content.durable, pending, random, torn_unit_bytes);
+        content.has_dropped_writes = true;
+    }
+
+    /// Removes the data that a failed sync has left only in the cache.
+    pub(crate) fn evict_dropped_writes(&self) {
+        let content = &mut *self.content();
+        if std::mem::take(&mut content.has_dropped_writes) {
+            content.visible = content.durable.clone();
+            for (index, sector) in content.pending.iter().flatten() {
+                set_sector(&mut content.visible, *index, sector.clone());
+            }
+        }
     }
 
     /// Returns the file as it is found after a power failure.

@@ -444,6 +444,11 @@ impl SimDisk {
         self.state().faults.unreadable = unreadable;
     }
 
+    /// Sets whether every modification fails without an effect, as on a read-only file system.
+    pub fn set_read_only(&self, read_only: bool) {
+        self.state().faults.read_only = read_only;
+    }
+
     /// Sets whether writes to existing files fail with `StorageFull`, as they do when a
     /// thin-provisioned volume runs out of space.
     pub fn set_thin_full(&self, thin_full: bool) {
@@ -585,6 +590,10 @@ impl SimDisk {
 
     /// Returns the injected error for this call if one is due.
     fn take_injected_error(&self, state: &mut State, kind: OpKind) -> Option<io::Error> {
+        if state.faults.read_only && kind != OpKind::Read {
+            let message = format!("{FAILURE} of {kind:?}");
+            return Some(io::Error::new(io::ErrorKind::ReadOnlyFilesystem, message));
+        }
         let (remaining, error) = state.faults.failures.get_mut(&kind)?;
         *remaining -= 1;
         if *remaining > 0 {
@@ -676,6 +685,7 @@ impl Disk for SimDisk {
             .get(name)
             .cloned()
             .ok_or_else(|| not_found(name))?;
+        inode.evict_dropped_writes();
         Ok(self.new_handle(name, inode))
     }
 
@@ -718,13 +728,8 @@ impl Disk for SimDisk {
         }
         self.check_shortage(&mut state, DescriptorUse::NotRequired)?;
         if let Some(error) = self.take_injected_error(&mut state, OpKind::SyncDir) {
-            // A random subset of the changes is persisted. The others stay visible but never become
-            // durable.
-            for op in std::mem::take(&mut state.pending) {
-                if state.random.chance(1, 2) {
-                    apply(&mut state.durable, op);
-                }
-            }
+            // The changes stay pending. A file system commits its journal in order, so no later
+            // sync succeeds without them.
             return Err(error);
         }
         for op in std::mem::take(&mut state.pending) {
@@ -811,6 +816,7 @@ impl DiskFile for FileHandle {
             None
         };
         match destination {
+            None if state.faults.read_only => {}
             // A write that fails or is interrupted by a power failure may still reach the disk, in
             // whole or in part.
             None => self.inode.write(offset, parts),

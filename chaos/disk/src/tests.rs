@@ -97,7 +97,9 @@ fn later_sync_does_not_recover_failed_sync() {
         disk.fail(OpKind::Sync, 1, io::ErrorKind::Other);
         assert!(file.sync_data().is_err());
         file.sync_data().unwrap();
-        assert_eq!(read(&disk, "a", 0, 1), [1], "the data is still visible");
+        let mut byte = [0];
+        file.read_at(0, &mut byte).unwrap();
+        assert_eq!(byte, [1], "the data is still visible");
         read(&disk.crash(seed), "a", 0, 1) == [0]
     });
     assert!(lost.count() > 20);

@@ -38,11 +38,11 @@ impl Client {
     /// expired. The write is then either committed just in time, or rejected and soon garbage
     /// collected.
     ///
-    /// Returns `true` if the write must be rejected.
-    pub(super) fn backdate_clock(&self, rng: &mut SimRng) -> bool {
+    /// Returns the time before which a write must be rejected.
+    pub(super) fn backdate_clock(&self, rng: &mut SimRng) -> u64 {
         let cluster = &self.workload.cluster;
         let Some(replica) = cluster.newest_replica() else {
-            return false;
+            return 0;
         };
         let horizon = replica.catalog_time().0.saturating_sub(WRITE_WINDOW_MILLIS);
         let started_millis = (horizon + rng.below(2 * BACKDATE_SPREAD_MILLIS))
@@ -54,6 +54,6 @@ impl Client {
             .set_wall_offset(self.process, i64::try_from(offset_millis).unwrap_or(0));
         // Cluster time never decreases, so a write that has expired on one replica has also expired
         // for every later log entry.
-        started_millis < horizon
+        horizon
     }
 }

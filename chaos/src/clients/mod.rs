@@ -129,7 +129,7 @@ impl ReceiptSigner for StubSigner {
 pub struct Client {
     workload: Arc<Workload>,
     site: usize,
-    host: HostId,
+    pub(crate) host: HostId,
     session: SessionId,
     process: ProcessId,
     env: Option<SharedEnv>,

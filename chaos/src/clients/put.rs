@@ -180,13 +180,14 @@ impl Client {
         }
         let backdated = rng.chance(BACKDATED_PER_MILLE);
         let normal_offset = workload.cluster.sim.wall_offset(self.process);
-        let expired = backdated && self.backdate_clock(rng);
+        let horizon_millis = backdated.then(|| self.backdate_clock(rng));
         let mut upload = self.coordinator().begin_put(header);
         workload
             .cluster
             .sim
             .set_wall_offset(self.process, normal_offset);
         let write_id = upload.write_id();
+        let expired = horizon_millis.is_some_and(|horizon| write_id.time().0 < horizon);
         workload
             .cluster
             .corruption()

@@ -85,6 +85,11 @@ impl CorruptionTracker {
         self.write_start_times.entry(write_id).or_insert(now);
     }
 
+    /// Returns whether a fault may have destroyed data on any volume.
+    pub fn has_corruption(&self) -> bool {
+        !self.corrupted_volumes.is_empty()
+    }
+
     /// Returns whether a fault may have corrupted `volume`.
     pub fn is_corrupted(&self, volume: VolumeId) -> bool {
         self.corrupted_volumes.contains(&volume)

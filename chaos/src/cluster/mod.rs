@@ -68,6 +68,8 @@ mod wrappers;
 
 /// How long an operator waits for the outcome of a single proposal.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The event that a run records when the operator rewinds the cluster.
+pub(crate) const REWOUND: &str = "cluster rewound";
 
 /// How a machine goes down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -321,6 +323,15 @@ impl Cluster {
         }
         *machine = Machine::new(&self.sim, host, &self.scenario, site, &name);
         self.sim.event("reinstall", &[index as u64], || name);
+    }
+
+    /// Gives a stopped machine an empty data directory, from which its node rejoins with its volumes.
+    pub fn replace_data_directory(&self, index: usize) {
+        let machine = &mut self.machines()[index];
+        let name = machine.name.as_str();
+        let mut new = Machine::new(&self.sim, machine.host, &self.scenario, machine.site, name);
+        new.volumes = std::mem::take(&mut machine.volumes);
+        *machine = new;
     }
 
     /// Adds a stopped machine to `site`, and returns its index.

@@ -29,7 +29,7 @@ use pacsvault_simdisk::{SimDisk, kv::INJECTED};
 use pacsvault_volume::{Identity, Options as VolumeOptions, Owner, Store, Volume};
 
 use super::{
-    Cluster,
+    Cluster, REWOUND,
     health_bugs::with_health_bug,
     machine::Machine,
     packing::PackingPeer,
@@ -91,7 +91,6 @@ impl Cluster {
         };
         let mut volumes = BTreeMap::new();
         let mut stores = Vec::new();
-        let mut poisoned_volumes = Vec::new();
         for (id, disk, volume_env) in disks {
             let disk = CheckedDisk::new(disk, self.deletion_checker(id));
             let node = member.name.clone();
@@ -115,15 +114,12 @@ impl Cluster {
             };
             let result =
                 open_volume(disk, identity, volume_env, self.scenario.tuning.clone()).await;
-            let (volume, was_poisoned) = result.map_err(|error| {
+            let volume = result.map_err(|error| {
                 let cause = std::error::Error::source(&error)
                     .map(ToString::to_string)
                     .unwrap_or_default();
                 format!("volume {id}: {error}: {cause}")
             })?;
-            if was_poisoned {
-                poisoned_volumes.push(id);
-            }
             self.check_reopened(index, &volume);
             let volume = Arc::new(volume);
             stores.push(Arc::clone(&volume));
@@ -165,12 +161,6 @@ impl Cluster {
         };
         node.set_packing_keys(packing_keys);
         node.skip_initial_policy();
-        for volume in poisoned_volumes {
-            self.sim
-                .hit("volume distrusted after a failure in an earlier incarnation");
-            node.volumes()
-                .mark_previously_failed(volume, "a write or sync failed in an earlier incarnation");
-        }
         let site_disks = self.machines()[index].site_disks.clone();
         let isolation = site_stores::start(&self.scenario, &site_disks, &node, &env, peer.clone())?;
         let service = Arc::new(Dispatcher(Arc::clone(&node)));
@@ -373,14 +363,13 @@ impl Cluster {
     }
 }
 
-/// Opens a volume, formatting it first if it is empty. Also returns whether an earlier process had
-/// poisoned it, that is, marked it as failed after a disk error.
+/// Opens a volume, formatting it first if it is empty.
 async fn open_volume(
     disk: Arc<dyn Disk>,
     identity: Identity,
     env: SharedEnv,
     tuning: Tuning,
-) -> Result<(Volume, bool), pacsvault_volume::Error> {
+) -> Result<Volume, pacsvault_volume::Error> {
     let run_id = env.random();
     let open_store = move || {
         let owner = Owner {
@@ -399,22 +388,24 @@ async fn open_volume(
         }
     };
     // Blocking work is dropped only when its process ends.
-    let (store, recovery) = blocking(env.as_ref(), open_store)
+    let (store, _) = blocking(env.as_ref(), open_store)
         .await
         .unwrap_or_else(|| std::panic::resume_unwind(Box::new(PowerLost)))?;
-    Ok((Volume::new(store, env), recovery.was_poisoned))
+    Ok(Volume::new(store, env))
 }
 
 /// Ends the process after a fatal consensus error, as the node binary does. Only an injected fault
-/// may cause such an error.
+/// may cause such an error, and only a rewind may cause a restart with an empty log.
 async fn stop_when_fatal(sim: Sim, index: usize, process: ProcessId, node: Arc<Node>) {
     loop {
         sim.sleep(process, Duration::from_millis(100)).await;
-        let fatal = node.replica().and_then(|replica| replica.status().fatal);
-        if let Some(reason) = fatal {
+        if let Some(status) = node.replica().map(|replica| replica.status())
+            && let Some(reason) = status.fatal
+        {
             sim.event("fatal", &[index as u64], || reason.clone());
             assert!(
-                reason.contains(INJECTED),
+                reason.contains(INJECTED)
+                    || (status.reset_pending && sim.hits().contains_key(REWOUND)),
                 "machine {index}: consensus stopped, and no fault was injected: {reason}"
             );
             sim.hit("process stopped itself after a failed store");

@@ -34,54 +34,47 @@ use crate::{
 /// A callback that receives the buffers of each volume write before they are written.
 pub type WriteObserver = Arc<dyn Fn(&[&[u8]]) + Send + Sync>;
 
-/// The file that a failed volume creates to warn the next process that opens it. Safety does not
-/// depend on this file.
-const POISON_MARKER: &str = "volume.poisoned";
+/// The file with which a volume tests its disk. It is never read.
+const PROBE_FILE: &str = "volume.probe";
 
-/// Checks that a volume handles disk errors correctly:
-///
-/// - After a modification has failed, the process modifies the disk only to create the poison
-///   marker and sync the directory. A failed sync makes the operating system discard the dirty
-///   data, so a later successful sync, even through a new file handle, says nothing about that
-///   data.
-/// - A volume creates the poison marker only after such a failure. It must not do so because it
-///   lacks file descriptors or the disk is full.
+/// Checks that a volume modifies nothing but its probe file after a modification has failed, until it
+/// has been recovered. A failed sync makes the operating system discard the dirty data, so a later
+/// successful sync says nothing about that data.
 #[derive(Default)]
-struct PoisonChecker(Mutex<Option<DiskFailure>>);
+struct PoisonChecker(Mutex<PoisonState>);
 
-/// The first failed operation, and the progress made on the poison marker since then.
-struct DiskFailure {
-    operation: String,
-    marker_created: bool,
-    marker_synced: bool,
+#[derive(Default)]
+struct PoisonState {
+    /// The first operation that has failed since the last recovery.
+    failure: Option<String>,
+    /// The number of recoveries after a failure.
+    run: u64,
 }
 
 impl PoisonChecker {
-    /// Panics if an operation of `kind` on the file `name` is not allowed in the current state.
-    fn check_operation(&self, kind: OpKind, name: &str) {
-        let mut failure = self.0.lock();
-        let Some(DiskFailure {
-            operation,
-            marker_created,
-            marker_synced,
-        }) = failure.as_mut()
-        else {
-            drop(failure);
-            assert!(
-                kind != OpKind::Create || name != POISON_MARKER,
-                "a volume poisoned itself although its disk never failed"
-            );
+    /// Records the start of a recovery, which must open every file again.
+    fn begin_recovery(&self) {
+        let mut state = self.0.lock();
+        state.run += u64::from(state.failure.take().is_some());
+    }
+
+    fn run(&self) -> u64 {
+        self.0.lock().run
+    }
+
+    /// Panics if an operation of `kind` is not allowed on the file `name`, which was opened in `run`.
+    fn check_operation(&self, kind: OpKind, name: &str, run: u64) {
+        if name == PROBE_FILE {
             return;
-        };
-        let allowed = match kind {
-            OpKind::Create => name == POISON_MARKER && !std::mem::replace(marker_created, true),
-            OpKind::SyncDir => *marker_created && !std::mem::replace(marker_synced, true),
-            _ => false,
-        };
-        let operation = operation.clone();
-        // Release the lock before the assertion can panic.
-        drop(failure);
-        assert!(allowed, "{kind:?} of {name:?} after {operation} had failed");
+        }
+        let failure = self.0.lock().failure.clone();
+        if let Some(operation) = failure {
+            panic!("{kind:?} of {name:?} after {operation} had failed");
+        }
+        assert!(
+            run == self.run(),
+            "{kind:?} of {name:?} through a handle from before a failure"
+        );
     }
 
     /// Records `result` if it is an injected disk failure, and returns it.
@@ -93,12 +86,8 @@ impl PoisonChecker {
             .err()
             .is_some_and(|error| error.to_string().contains(FAILURE))
         {
-            let mut failure = self.0.lock();
-            failure.get_or_insert_with(|| DiskFailure {
-                operation: format!("{kind:?} of {name:?}"),
-                marker_created: false,
-                marker_synced: false,
-            });
+            let failure = &mut self.0.lock().failure;
+            failure.get_or_insert_with(|| format!("{kind:?} of {name:?}"));
         }
         result
     }
@@ -117,6 +106,7 @@ struct CheckedFile {
     disk: SimDisk,
     observer: WriteObserver,
     poison: Arc<PoisonChecker>,
+    run: u64,
     name: String,
     file: Arc<dyn DiskFile>,
 }
@@ -146,6 +136,7 @@ impl CheckedDisk {
         Arc::new(CheckedFile {
             disk,
             observer,
+            run: poison.run(),
             poison,
             name: name.to_owned(),
             file,
@@ -158,7 +149,7 @@ impl CheckedDisk {
         name: &str,
         change: impl FnOnce() -> io::Result<T>,
     ) -> io::Result<T> {
-        self.poison.check_operation(kind, name);
+        self.poison.check_operation(kind, name, self.poison.run());
         self.poison
             .record_result(kind, name, exit_on_power_loss(&self.disk, change()))
     }
@@ -174,7 +165,8 @@ impl DiskFile for CheckedFile {
     }
 
     fn write_at(&self, offset: u64, parts: &[&[u8]]) -> io::Result<()> {
-        self.poison.check_operation(OpKind::Write, &self.name);
+        self.poison
+            .check_operation(OpKind::Write, &self.name, self.run);
         (self.observer)(parts);
         self.poison.record_result(
             OpKind::Write,
@@ -184,7 +176,8 @@ impl DiskFile for CheckedFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.poison.check_operation(OpKind::Sync, &self.name);
+        self.poison
+            .check_operation(OpKind::Sync, &self.name, self.run);
         self.poison.record_result(
             OpKind::Sync,
             &self.name,
@@ -193,7 +186,8 @@ impl DiskFile for CheckedFile {
     }
 
     fn punch_hole(&self, offset: u64, len_bytes: u64) -> io::Result<()> {
-        self.poison.check_operation(OpKind::Write, &self.name);
+        self.poison
+            .check_operation(OpKind::Write, &self.name, self.run);
         self.poison.record_result(
             OpKind::Write,
             &self.name,
@@ -217,6 +211,7 @@ impl Disk for CheckedDisk {
     }
 
     fn list_files(&self) -> io::Result<Vec<String>> {
+        self.poison.begin_recovery();
         exit_on_power_loss(&self.disk, self.disk.list_files())
     }
 
@@ -546,19 +541,15 @@ mod tests {
     }
 
     #[test]
-    fn failed_disk_allows_only_reads_and_one_poison_marker() {
-        let disk = failing_disk(OpKind::Rename);
-        disk.rename("seg-1", "seg-2")
-            .expect_err("the failure is injected");
-        drop(
-            disk.create(POISON_MARKER, 0)
-                .expect("the disk has free space"),
-        );
-        disk.sync_dir().expect("only one failure is injected");
+    fn recovery_allows_only_new_handles() {
+        let disk = failing_disk(OpKind::Sync);
+        let old = disk.open("seg-1").expect("the file exists");
+        old.sync_data().expect_err("the failure is injected");
+        disk.list_files().expect("the directory is readable");
         disk.open("seg-1")
-            .and_then(|file| file.read_at(0, &mut [0; 4]))
-            .expect("the file is readable");
-        assert!(panics(|| drop(disk.create(POISON_MARKER, 0))) && panics(|| drop(disk.sync_dir())));
+            .and_then(|file| file.sync_data())
+            .expect("only one failure is injected");
+        assert!(panics(|| drop(old.sync_data())));
     }
 
     #[test]

@@ -540,10 +540,6 @@ impl Operator {
 
     /// Unfences a volume whose disk is intact, and waits until it is back in service.
     async fn unfence_volume(self: Arc<Self>, index: usize, volume: VolumeId) {
-        // Power-cycle the machine to discard data that a failed sync left only in memory.
-        if self.supervisor.begin_maintenance(index) {
-            self.supervisor.bring_up(index);
-        }
         let mut attempts = 0;
         while self.should_retry() && self.volumes(index).contains(&volume) {
             let layout = self.cluster.layout();
@@ -568,23 +564,24 @@ impl Operator {
         self.unfencing().remove(&volume);
     }
 
-    /// Unfences or replaces one fenced volume on a running machine, if there is one.
+    /// Unfences or replaces one volume on a running machine that an operator has fenced, or whose
+    /// content was corrupted.
     pub fn handle_fenced_volume(self: &Arc<Self>) {
         let Some(layout) = self.cluster.layout() else {
             return;
         };
         for index in 0..self.cluster.machine_count() {
             for volume in self.volumes(index) {
-                let is_fenced = layout
-                    .volumes
-                    .get(&volume)
-                    .is_some_and(|record| record.state == VolumeState::Fenced);
+                let is_corrupted = self.cluster.corruption().is_corrupted(volume);
+                let is_fenced = layout.volumes.get(&volume).is_some_and(|record| {
+                    record.state == VolumeState::Fenced
+                        && (is_corrupted || !record.fenced_automatically)
+                });
                 if !is_fenced || self.cluster.is_down(index) || self.unfencing().contains(&volume) {
                     continue;
                 }
                 // Do not unfence a volume while another job may be about to fence it.
-                let can_unfence =
-                    self.pending_jobs() == 0 && !self.cluster.corruption().is_corrupted(volume);
+                let can_unfence = self.pending_jobs() == 0 && !is_corrupted;
                 if can_unfence && self.cluster.sim.random(|rng| rng.chance(500)) {
                     self.unfencing().insert(volume);
                     self.spawn_job(|operator| operator.unfence_volume(index, volume));

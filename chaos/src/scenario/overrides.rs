@@ -243,11 +243,20 @@ fn apply_healing_trial(trial: HealingTrial, scenario: &mut Scenario) {
     scenario.latency_micros = latencies(scenario.sites, |a, b| scenario.latency_micros[a][b]);
     scenario.healing.preferred_leader_site = None;
     scenario.stripe_bytes = 1 << 20;
+    // A larger drift would make the `clocks` health check fail within the trial.
+    scenario.clock_ppm = scenario.clock_ppm.min(200);
     if trial != HealingTrial::Duplicates {
         scenario.recovery_window = pacsvault_consensus::history::DEFAULT_WINDOW;
     }
     match trial {
         HealingTrial::ReadErrors
+        | HealingTrial::SiteIoErrors
+        | HealingTrial::ReadOnlyMounts
+        | HealingTrial::LostMetadata
+        | HealingTrial::PowerFailure
+        | HealingTrial::CutLink
+        | HealingTrial::ResendInOutage
+        | HealingTrial::RewindAfterRepair
         | HealingTrial::DeletedFiles
         | HealingTrial::Reboot
         | HealingTrial::Duplicates => {

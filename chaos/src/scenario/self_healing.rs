@@ -9,6 +9,20 @@ use clap::ValueEnum;
 pub enum HealingTrial {
     /// More disks than the profile tolerates fail every read for a few seconds.
     ReadErrors,
+    /// The disks of one site fail every operation for a while, and then those of another site.
+    SiteIoErrors,
+    /// A site restarts with read-only disks, and another site fails.
+    ReadOnlyMounts,
+    /// A node loses its data directory, but not its volumes.
+    LostMetadata,
+    /// All sites are without power for 22 hours or for several days.
+    PowerFailure,
+    /// The link between two sites is cut, and one reads what the other stores.
+    CutLink,
+    /// A study is sent again while a site is down. Another site fails as that site returns.
+    ResendInOutage,
+    /// The cluster is rewound to the time before a disk was replaced, and then loses a site.
+    RewindAfterRepair,
     /// More shards than the profile tolerates are corrupt, but in different chunks.
     CorruptChunks,
     /// The volume files of three running nodes are deleted.

@@ -46,9 +46,9 @@ async fn remove_lost_versions(workload: &Arc<Workload>) {
 
 /// Waits until the cluster is fully redundant. Reports a violation and returns `false` on timeout.
 ///
-/// In every scenario, the operator replaces or unfences fenced volumes. Depending on the scenario,
-/// the operator also requests scrubs, or waits for the unaided period and then retries quarantined
-/// stripes, which would otherwise not be retried for an hour.
+/// The operator ends its own fences, and replaces corrupt disks. Only if data was corrupted, it also
+/// requests scrubs, or waits for the unaided period and then retries quarantined stripes, which
+/// would otherwise not be retried for an hour.
 pub(crate) async fn wait_for_healing(workload: &Arc<Workload>, nemesis: &Arc<Nemesis>) -> bool {
     let sim = &workload.cluster.sim;
     let operator = &nemesis.operator;
@@ -60,9 +60,10 @@ pub(crate) async fn wait_for_healing(workload: &Arc<Workload>, nemesis: &Arc<Nem
         if sim.now() >= next_intervention {
             next_intervention = sim.now() + INTERVENTION_INTERVAL;
             remove_lost_versions(workload).await;
-            if workload.cluster.scenario.operator_scrubs {
+            let has_corruption = workload.cluster.corruption().has_corruption();
+            if has_corruption && workload.cluster.scenario.operator_scrubs {
                 operator.spawn_job(Operator::scrub);
-            } else {
+            } else if has_corruption {
                 operator.spawn_job(Operator::retry_quarantined);
             }
         }

@@ -14,7 +14,7 @@ use pacsvault_simdisk::kv::SimKvMedia;
 
 use crate::{
     checks::disks::open_crash_images,
-    cluster::{Cluster, StopMode},
+    cluster::{Cluster, REWOUND, StopMode},
     env::SimEnv,
     exec::ProcessId,
 };
@@ -36,6 +36,7 @@ pub fn shard_inventory(cluster: &Cluster) -> RecentShards {
 ///
 /// Fails if a node rejects a step of the rewind.
 pub fn rewind_cluster(cluster: &Arc<Cluster>, to: WallMillis) -> Result<rewind::Report, Error> {
+    cluster.sim.hit(REWOUND);
     (0..cluster.machine_count()).for_each(|index| cluster.stop(index, StopMode::Power));
     let mut request = rewind::Request {
         to,

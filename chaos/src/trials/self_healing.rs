@@ -10,7 +10,7 @@
 //! - Background work neither reduces redundancy nor stops ingest.
 //! - Packing continues during a repair and under a light, steady load.
 //! - In the end, every stripe has two intact shards in each site, without an operator's help. They
-//!   are on different nodes, unless one of these is full.
+//!   are on different nodes, unless one of these is full. Health is OK.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -30,9 +30,10 @@ use pacsvault_simdisk::SimDisk;
 use super::{
     instances::{Instance, POLL_INTERVAL, read_all, require},
     requests::verification_failures,
+    rewind::rewind_cluster,
 };
 use crate::{
-    checks::workload::Workload,
+    checks::{health::wait_until_ok, workload::Workload},
     clients::Client,
     cluster::{Cluster, StopMode},
     faults::{Nemesis, corrupt::corrupt_chunk},
@@ -56,7 +57,7 @@ const REACTION_TIME: Duration = Duration::from_secs(20);
 const CONFIRMATION_TIME: Duration = Duration::from_secs(1);
 
 struct Trial<'a> {
-    workload: &'a Workload,
+    workload: &'a Arc<Workload>,
     cluster: &'a Arc<Cluster>,
     nemesis: &'a Nemesis,
     rng: SimRng,
@@ -88,17 +89,17 @@ pub async fn run_trial(workload: &Arc<Workload>, nemesis: &Nemesis, kind: Healin
 
 impl Trial<'_> {
     async fn run(&mut self, kind: HealingTrial) -> Result<(), String> {
-        self.wait_until("the cluster does not have five voters", async || match self
-            .cluster
-            .voter_count()
-        {
-            5 => Ok(()),
-            count => Err(format!("it has {count}")),
-        })
-        .await?;
+        self.wait_for_voters().await?;
         self.cluster.sim.phase("faults");
         match kind {
             HealingTrial::ReadErrors => self.fail_reads().await?,
+            HealingTrial::SiteIoErrors => self.fail_disks_of_sites().await?,
+            HealingTrial::ReadOnlyMounts => self.mount_read_only().await?,
+            HealingTrial::LostMetadata => self.lose_data_directory().await?,
+            HealingTrial::PowerFailure => self.power_off_for_long().await?,
+            HealingTrial::CutLink => self.cut_link().await?,
+            HealingTrial::ResendInOutage => self.resend_in_outage().await?,
+            HealingTrial::RewindAfterRepair => self.rewind_after_repair().await?,
             HealingTrial::CorruptChunks => self.corrupt_chunks().await?,
             HealingTrial::DeletedFiles => self.delete_files().await?,
             HealingTrial::FullDisks => self.lose_site_with_full_disks().await?,
@@ -110,7 +111,136 @@ impl Trial<'_> {
         self.cluster.sim.phase("healing");
         self.read_all("after the event").await?;
         self.wait_for_redundancy().await?;
-        self.write(SMALL_INSTANCE_BYTES, "at the end").await
+        self.write(SMALL_INSTANCE_BYTES, "at the end").await?;
+        if kind == HealingTrial::FullDisks {
+            return Ok(());
+        }
+        let health = wait_until_ok(self.cluster, RECOVERY_TIMEOUT).await;
+        health.map_err(|report| format!("health does not return to OK: {report}"))
+    }
+
+    async fn fail_disks_of_sites(&mut self) -> Result<(), String> {
+        let records = self.write_packed_study().await?;
+        for site in [self.client_site, self.remote_site(1)] {
+            let machines = self.cluster.machines_in_site(site);
+            let disks: Vec<_> = machines.iter().map(|machine| self.disk(*machine)).collect();
+            let set_failing = |is_failing| {
+                for disk in &disks {
+                    disk.set_unreadable(is_failing);
+                    disk.set_read_only(is_failing);
+                }
+            };
+            set_failing(true);
+            self.write(SMALL_INSTANCE_BYTES, "without the disks of a site")
+                .await?;
+            let duration = self.rng.micros(8_000_000, 200_000_000);
+            self.cluster.sim.wait(duration).await;
+            self.read_all("without the disks of a site").await?;
+            set_failing(false);
+            self.wait_for_redundancy().await?;
+        }
+        self.check_not_rebuilt(&records)
+    }
+
+    async fn mount_read_only(&mut self) -> Result<(), String> {
+        self.write_packed_and_loose_instances().await?;
+        let machines = self.stop_site(self.remote_site(2));
+        for machine in &machines {
+            self.disk(*machine).set_read_only(true);
+        }
+        self.start(&machines);
+        self.cluster.sim.wait(3 * REACTION_TIME).await;
+        let stopped = self.stop_site(self.remote_site(1));
+        self.read_all("from read-only disks").await?;
+        self.start(&stopped);
+        for machine in &machines {
+            self.disk(*machine).set_read_only(false);
+        }
+        Ok(())
+    }
+
+    async fn lose_data_directory(&mut self) -> Result<(), String> {
+        let records = self.write_packed_study().await?;
+        let machine = self.rng.index(MACHINES);
+        self.nemesis.supervisor.take_down(machine, StopMode::Power);
+        let duration = self.rng.micros(1_000_000, 100_000_000);
+        self.cluster.sim.wait(duration).await;
+        self.cluster.replace_data_directory(machine);
+        self.start(&[machine]);
+        self.wait_for_redundancy().await?;
+        self.check_not_rebuilt(&records)
+    }
+
+    async fn power_off_for_long(&mut self) -> Result<(), String> {
+        self.write_packed_and_loose_instances().await?;
+        let machines: Vec<_> = (0..3).flat_map(|site| self.stop_site(site)).collect();
+        let hours = *self.rng.pick(&[22, 60, 400]);
+        for machine in &machines {
+            self.cluster.set_wall_offset(*machine, hours * 3_600_000);
+        }
+        self.start(&machines);
+        // The client keeps the old time, so it must also adapt to that of the cluster.
+        self.write_study().await
+    }
+
+    async fn cut_link(&mut self) -> Result<(), String> {
+        let (client, writer_site) = (
+            Client::new(self.workload, self.client_site),
+            self.remote_site(1),
+        );
+        let writer = Client::new(self.workload, writer_site);
+        let hosts_with = |client: &Client, site| {
+            let machines = self.cluster.machines_in_site(site).into_iter();
+            let hosts = machines.map(|machine| self.cluster.machines()[machine].host);
+            hosts.chain([client.host]).collect::<Vec<_>>()
+        };
+        for near in hosts_with(&client, self.client_site) {
+            for far in hosts_with(&writer, writer_site) {
+                self.cluster.net.cut(near, far);
+                self.cluster.net.cut(far, near);
+            }
+        }
+        self.cluster.sim.wait(REACTION_TIME).await;
+        self.client = writer.coordinator();
+        for _ in 0..STUDY_INSTANCES {
+            self.write(SMALL_INSTANCE_BYTES, "with a cut link").await?;
+        }
+        self.client = client.coordinator();
+        self.read_all("across a cut link").await?;
+        self.cluster.net.heal();
+        Ok(())
+    }
+
+    async fn resend_in_outage(&mut self) -> Result<(), String> {
+        self.write_packed_and_loose_instances().await?;
+        let first = self.stop_site(self.remote_site(1));
+        self.cluster.sim.wait(3 * REACTION_TIME).await;
+        for Instance { key, content, .. } in &self.instances {
+            self.put(key, content, "for a duplicate").await?;
+        }
+        let second = self.stop_site(self.remote_site(2));
+        self.start(&first);
+        self.read_all("after the second site has failed").await?;
+        self.start(&second);
+        Ok(())
+    }
+
+    async fn rewind_after_repair(&mut self) -> Result<(), String> {
+        self.write_packed_study().await?;
+        self.cluster.sim.wait(REACTION_TIME).await;
+        let replica = self.cluster.newest_replica().ok_or("no replica runs")?;
+        let point = replica.catalog_time();
+        drop(replica);
+        self.cluster.sim.wait(REACTION_TIME).await;
+        self.replace_disk(self.cluster.machines_in_site(self.client_site)[0]);
+        self.cluster.sim.wait(REACTION_TIME).await;
+        self.wait_for_redundancy().await?;
+        rewind_cluster(self.cluster, point).map_err(|error| error.to_string())?;
+        self.wait_for_voters().await?;
+        let stopped = self.stop_site(self.remote_site(1));
+        self.read_all("after a rewind").await?;
+        self.start(&stopped);
+        Ok(())
     }
 
     async fn fail_reads(&mut self) -> Result<(), String> {
@@ -142,7 +272,7 @@ impl Trial<'_> {
         self.read_all("with different chunks corrupt").await?;
         self.wait_for_redundancy().await?;
 
-        let stopped = self.stop_remote_site();
+        let stopped = self.stop_site(self.remote_site(1));
         self.corrupt(self.cluster.machines_in_site(self.client_site)[0], 2)?;
         self.cluster.sim.wait(REACTION_TIME / 2).await;
         self.attempt_reads().await;
@@ -187,12 +317,9 @@ impl Trial<'_> {
         self.write(SMALL_INSTANCE_BYTES, "without three volumes")
             .await?;
         self.cluster.sim.wait(REACTION_TIME).await;
-        for machine in &machines {
-            let volume = self.cluster.machines()[*machine].volumes[0].id;
-            self.cluster.stop(*machine, StopMode::Process);
-            self.cluster.replace_volume(*machine, volume);
-        }
-        self.start(&machines);
+        machines
+            .iter()
+            .for_each(|machine| self.replace_disk(*machine));
         Ok(())
     }
 
@@ -204,7 +331,7 @@ impl Trial<'_> {
         }
         let Cluster { sim, scenario, .. } = self.cluster.as_ref();
         self.wait_for_redundancy().await?;
-        let stopped = self.stop_remote_site();
+        let stopped = self.stop_site(self.remote_site(1));
         let shard_count = self.shard_count();
         sim.wait(scenario.healing.lost_after - REACTION_TIME / 2)
             .await;
@@ -260,8 +387,7 @@ impl Trial<'_> {
     }
 
     async fn send_duplicates(&mut self) -> Result<(), String> {
-        self.write_study().await?;
-        self.wait_for_packs().await?;
+        self.write_packed_study().await?;
         let collection_time = self.cluster.scenario.recovery_window + REACTION_TIME;
         self.cluster.sim.wait(collection_time).await;
         let shard_count = self.shard_count();
@@ -310,9 +436,7 @@ impl Trial<'_> {
             records.len()
         };
         let damaged = count_damaged(self.records()?);
-        self.cluster.stop(machine, StopMode::Process);
-        self.cluster.replace_volume(machine, volume);
-        self.start(&[machine]);
+        self.replace_disk(machine);
         self.wait_until("repair does not start", async || {
             let has_started = count_damaged(self.records()?) < damaged;
             has_started.then_some(()).ok_or_else(String::new)
@@ -327,6 +451,27 @@ impl Trial<'_> {
             }
         }
         Err("packing waits for repair".to_owned())
+    }
+
+    async fn wait_for_voters(&self) -> Result<(), String> {
+        self.wait_until("the cluster does not have five voters", async || match self
+            .cluster
+            .voter_count()
+        {
+            5 => Ok(()),
+            count => Err(format!("it has {count}")),
+        })
+        .await
+    }
+
+    /// Follows the runbook for a failed disk.
+    fn replace_disk(&self, machine: usize) {
+        let volume = self.cluster.machines()[machine].volumes[0].id;
+        self.cluster.stop(machine, StopMode::Process);
+        self.cluster.replace_volume(machine, volume);
+        self.start(&[machine]);
+        let operator = &self.nemesis.operator;
+        operator.spawn_job(|operator| operator.fence_volume(volume));
     }
 
     async fn set_repair_paused(&self, paused: bool) -> Result<(), String> {
@@ -349,9 +494,13 @@ impl Trial<'_> {
             .collect()
     }
 
-    /// Powers off a site other than the client's, and returns its machines.
-    fn stop_remote_site(&self) -> Vec<usize> {
-        let site = (self.client_site + 1) % self.cluster.scenario.sites;
+    /// Returns the first or second site other than the client's.
+    fn remote_site(&self, number: usize) -> usize {
+        (self.client_site + number) % self.cluster.scenario.sites
+    }
+
+    /// Powers off a site, and returns its machines.
+    fn stop_site(&self, site: usize) -> Vec<usize> {
         let machines = self.cluster.machines_in_site(site);
         for machine in &machines {
             self.nemesis.supervisor.take_down(*machine, StopMode::Power);
@@ -415,9 +564,24 @@ impl Trial<'_> {
         self.wait_for_redundancy().await
     }
 
-    async fn write_packed_and_loose_instances(&mut self) -> Result<(), String> {
+    /// Returns the records of the study.
+    async fn write_packed_study(&mut self) -> Result<Vec<CommittedVersion>, String> {
         self.write_study().await?;
         self.wait_for_packs().await?;
+        self.wait_for_redundancy().await?;
+        self.records()
+    }
+
+    fn check_not_rebuilt(&self, earlier: &[CommittedVersion]) -> Result<(), String> {
+        let mut pairs = earlier.iter().zip(self.records()?);
+        match pairs.find(|(old, new)| old.commit.stripes != new.commit.stripes) {
+            Some((old, _)) => Err(format!("intact shards of {} were rebuilt", old.commit.key)),
+            None => Ok(()),
+        }
+    }
+
+    async fn write_packed_and_loose_instances(&mut self) -> Result<(), String> {
+        self.write_packed_study().await?;
         self.write_study().await
     }
 

@@ -263,7 +263,7 @@ fn erased_data_leaves_the_disks_on_the_reported_date() {
 #[test]
 fn sweeps_under_faults_remove_only_erased_data() {
     let mut erasure_count = 0;
-    for seed in 0..crate::support::seed_count(3, 48) {
+    for seed in 0..crate::support::seed_count(7, 48) {
         // Without clock offsets, no write appears to have started after a later erasure.
         let scenario = Scenario {
             faults: FAULTS.into(),

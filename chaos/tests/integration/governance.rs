@@ -231,6 +231,7 @@ fn witness_has_no_access_to_shards_or_client_commands() {
             offset_bytes: 0,
             len_bytes: 1,
             background: false,
+            relay: false,
         });
         let error_of = |peer: Arc<dyn Peer>, machine, request| {
             let call = peer.call(&cluster.target(machine), request, Duration::from_secs(5));

@@ -160,6 +160,13 @@ impl History {
             .is_some_and(|response| response.outcome == Outcome::Ok && response.position < position)
     }
 
+    /// Returns the time at which the first instance of a study was sent.
+    pub fn first_store_ms(&self, study_uid: &str) -> Option<u64> {
+        let instances = self.instances.get(study_uid)?.values();
+        let responses = instances.filter_map(|sent| self.requests[sent.store].response.as_ref());
+        responses.map(|response| response.span.start_ms).min()
+    }
+
     pub fn instance(&self, study: &Study, uid: &str) -> Option<&SentInstance> {
         self.instances.get(&study.uid)?.get(uid)
     }

@@ -128,7 +128,7 @@ pub struct NewInstance {
 #[serde(tag = "outcome", content = "detail", rename_all = "snake_case")]
 pub enum Outcome {
     Ok,
-    /// The condition of an S3 write was false.
+    /// The condition of an S3 write was false, or the instances to commit were not fully redundant.
     Refused,
     /// The result of an S3 read, which is `None` if the key does not exist.
     Value(Option<String>),
@@ -217,6 +217,10 @@ impl Operation {
             self,
             Self::Store(_) | Self::Resend { .. } | Self::Reject { .. }
         )
+    }
+
+    pub fn is_retrieval(&self) -> bool {
+        matches!(self, Self::Retrieve { .. } | Self::GrpcRetrieve { .. })
     }
 
     pub fn is_read(&self) -> bool {

@@ -31,6 +31,8 @@ enum Step {
     /// Replaces the first value with the second. The value 0 is the absent key.
     Put(u8, u8),
     Get,
+    Retrieve,
+    Commit,
     Ack,
     Fail,
     Refuse,
@@ -118,6 +120,12 @@ fn history(steps: &[Step]) -> History {
                 value: new.to_string(),
             }),
             Get => request(Operation::S3Get { key }),
+            Retrieve => request(Operation::Retrieve {
+                study: study.uid.clone(),
+            }),
+            Commit => request(Operation::Commit {
+                study: study.uid.clone(),
+            }),
             BeginRead => Record::Study(study.clone()),
             Ack => response(Outcome::Ok),
             Fail => response(Outcome::Failed(String::new())),
@@ -262,6 +270,10 @@ fn verdict_follows_the_documented_rules() {
         (Unavailable, &[Store, Seconds(21), Ack]),
         (Unavailable, &[Store, Fail]),
         (Passed, &[Get, Fail]),
+        (Unavailable, &[MarkDown("b"), Retrieve, Fail, MarkEnd]),
+        (Unavailable, &[MarkDown("b"), Commit, Fail, MarkEnd]),
+        (Unavailable, &[Commit, Refuse]),
+        (Passed, &[MarkDown("b"), MarkEnd, Seconds(1), Commit, Refuse]),
         (Passed, &[Store, Seconds(1), MarkDown("a"), Seconds(30), Fail, MarkEnd]),
         (Unavailable, &[MarkDown("b"), Store, Fail]),
         (Unavailable, &[MarkDegraded, Store, Fail, MarkEnd, Seconds(21), Store, Ack]),

@@ -52,7 +52,7 @@ pub enum Cluster {
     WhatIf(WhatIf),
     /// Confirm that a jump of the nodes' clocks is correct
     ///
-    /// Cluster time does not follow the clocks if they jump ahead by more than 20 hours, or if the
+    /// Cluster time does not follow the clocks if they jump ahead by more than 30 days, or if the
     /// cluster was shut down for that long. This command lets it advance, but not beyond the
     /// clock of this host. Cluster time cannot be moved back.
     #[command(after_help = examples(&[

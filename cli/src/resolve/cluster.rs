@@ -152,6 +152,7 @@ pub mod tests {
                 capacity_bytes: 100 << 20,
                 state,
                 draining: false,
+                fenced_automatically: false,
             }
         };
         let volumes = [

@@ -96,6 +96,7 @@ fn layout(cluster: ClusterId, address: &str) -> Layout {
         capacity_bytes: 1 << 30,
         state: VolumeState::Up,
         draining: false,
+        fenced_automatically: false,
     });
     let standard = Profile {
         name: "standard".parse().expect("a name"),

@@ -329,6 +329,7 @@ fn governance_rule(command: &GovernanceCommand) -> CommandRule<'_> {
             AnyNode,
             One(Permission::CURATE.for_action("restore"), Scope(scope)),
         ),
+        GovernanceCommand::ReviewVersion(..) => (CreatedByLeader, Internal),
         GovernanceCommand::Revert(key, _) => (
             AnyNode,
             One(Permission::CURATE.for_action("restore"), Object(key)),

@@ -13,13 +13,16 @@ use std::{
 use futures::future::join_all;
 use pacsvault_model::{
     catalog::CommittedVersion,
+    catalog::Rejection,
     codec::Coder,
+    ids::WallMillis,
     ids::{LayoutVersion, LogIndex, NodeId, ObjectKey, SiteName, VersionNumber, VolumeId, WriteId},
     layout::{
         Layout, Node, NodeState, Profile,
         placement::{self, Placer},
         profile::Code,
     },
+    limits::WRITE_WINDOW_MILLIS,
     origin::Principal,
 };
 use pacsvault_ports::{
@@ -547,11 +550,25 @@ impl Cluster {
         join_all(probes).await.contains(&true)
     }
 
+    /// If `rejection` shows that this host's clock differs from cluster time, dates later writes by
+    /// cluster time. Returns whether it does.
+    pub fn adopt_cluster_time(&self, rejection: &Rejection) -> bool {
+        let cluster_ms = match *rejection {
+            Rejection::WriteExpired { horizon_ms, .. } => horizon_ms + WRITE_WINDOW_MILLIS,
+            Rejection::ClockAhead { now_ms, .. } => now_ms,
+            _ => return false,
+        };
+        let offset_ms = cluster_ms.checked_signed_diff(self.env.wall().0);
+        self.state().clock_offset_ms = offset_ms.unwrap_or(0);
+        true
+    }
+
     /// Generates the ID for a write that starts now.
     pub fn new_write_id(&self) -> WriteId {
         let env = &self.env;
+        let offset_ms = self.state().clock_offset_ms;
         WriteId::new(
-            env.wall(),
+            WallMillis(env.wall().0.saturating_add_signed(offset_ms)),
             u128::from(env.random()) << 64 | u128::from(env.random()),
         )
     }

@@ -39,6 +39,8 @@ pub struct ClusterState {
     pub epochs: BTreeMap<VolumeId, u64>,
     /// The number of fetches that must start before the budget for early hedged reads is full again.
     pub hedge_debt: u32,
+    /// How far cluster time was ahead of this host's clock when it last rejected the time of a write.
+    pub clock_offset_ms: i64,
     /// The endpoint that responded most recently. Later failures do not clear it.
     pub last_responder: Option<Target>,
     /// The endpoint that most recently served a read. It is tried first until it fails a request.

@@ -239,7 +239,11 @@ impl Committer {
                 // The rejection may be due to a stale cached layout, so refresh it before the
                 // caller retries.
                 let _ = self.cluster.refresh_layout().await;
-                Err(rejection_to_error(&rejection))
+                let mut error = rejection_to_error(&rejection);
+                if self.cluster.adopt_cluster_time(&rejection) {
+                    error.class = Class::Retry;
+                }
+                Err(error)
             }
             _ => Err(unknown_outcome(&RequestError::new(
                 Class::Bug,

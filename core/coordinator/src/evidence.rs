@@ -60,6 +60,7 @@ pub(crate) async fn check_stored(
                 offset_bytes: columns.start,
                 len_bytes: columns.end - columns.start,
                 background: false,
+                relay: false,
             };
             check_shard(cluster, &layout, range)
         });

@@ -6,16 +6,18 @@
 //! - Every shard header is verified against the Merkle root in the catalog.
 //! - With [`Verification::Digest`], the shard data is verified too. With [`Verification::Deferred`]
 //!   **the data is not authenticated here**, and the caller must verify it before use.
-//! - A fetch succeeds once it has any `k` shards. It fails only after
-//!   it has tried the current locations and then the locations from before the last move. A damage
-//!   report is only a hint: it moves a shard to the end of the order, but never excludes it.
+//! - A fetch succeeds once it has any `k` shards. It fails only after it has tried the current
+//!   locations, the locations from before the last move, and finally every node that responds. A
+//!   damage report is only a hint: it moves a shard to the end of the order, but never excludes it.
+//! - A shard on an unreachable node is also requested through a node in a third site, because only
+//!   the link between two sites may have failed.
 //! - A range whose verification is deferred is readable if each of its chunks is intact in any `k`
 //!   shards.
 //! - Requests that are no longer needed run to completion, so that slow and unresponsive nodes are
 //!   detected. Each keeps the fetch's working memory reserved until it ends.
 
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     ops::Range,
     sync::Arc,
     time::Duration,
@@ -29,10 +31,10 @@ use pacsvault_model::{
     codec::Coder,
     ids::{Digest, NodeId, ShardIndex, StripeIndex, VolumeId},
     interleave::Interleaving,
-    layout::{Layout, Node, profile::Code},
+    layout::{Layout, Node, NodeState, profile::Code},
     limits::CHUNK_BYTES,
     merkle,
-    shard::{ShardHeader, ShardId},
+    shard::{ANY_VOLUME, ShardHeader, ShardId},
     site_cache::CACHE_VOLUME,
 };
 use pacsvault_ports::{
@@ -123,7 +125,7 @@ impl FetchPlan<'_> {
 /// The fetched byte range of one shard.
 pub struct ShardPart {
     pub shard: ShardIndex,
-    /// The volume from which the shard was read, or [`CACHE_VOLUME`].
+    /// The volume from which the shard was read, [`CACHE_VOLUME`] or [`ANY_VOLUME`].
     pub volume: VolumeId,
     pub header: ShardHeader,
     pub data: Bytes,
@@ -411,13 +413,18 @@ pub async fn fetch_shards(
     let started_at = cluster.env.now().0;
     let mut first_nodes = Vec::with_capacity(k);
     let mut tried_former_locations = false;
-    let request_shard =
-        |candidate: Candidate| spawn_shard_read(cluster, layout, plan, candidate, cache_node);
+    let mut requests = ShardRequests {
+        cluster,
+        layout,
+        plan,
+        cache_node,
+        relays: BTreeMap::new(),
+    };
     for candidate in take_candidates(&mut queue, k) {
         if let Some(node) = serving_node(layout, candidate.1, cache_node) {
             first_nodes.push(node);
         }
-        calls.push(request_shard(candidate));
+        calls.extend(requests.start(candidate));
     }
 
     let mut hedge_timer = Some(cluster.env.sleep(hedge_delay(cluster, plan, &first_nodes)));
@@ -457,7 +464,7 @@ pub async fn fetch_shards(
                             position.and_then(|position| queue.remove(position))
                         {
                             pacsvault_model::sometimes!("recovery: slow read hedged");
-                            calls.push(request_shard(candidate));
+                            calls.extend(requests.start(candidate));
                         }
                     }
                     hedge_timer = Some(cluster.env.sleep(cluster.options.shard_hedge_delay));
@@ -479,6 +486,9 @@ pub async fn fetch_shards(
                 }
             }
             Some((shard, volume, Err(error))) => {
+                if requests.plan_relay((shard, volume), &error) {
+                    queue.push_back((shard, volume));
+                }
                 let is_isolated = cluster.catalog.isolation.current().is_some();
                 if !is_isolated || error.code != ErrorCode::NodeUnreachable {
                     tracing::warn!(stripe = %plan.stripe, %shard, %volume, code = %error.code, reason = %error, "cannot read shard; reconstructing the data from other shards");
@@ -494,11 +504,14 @@ pub async fn fetch_shards(
                 );
                 let needed_count = k.saturating_sub(parts.len() + calls.len());
                 for candidate in take_candidates(&mut queue, needed_count) {
-                    calls.push(request_shard(candidate));
+                    calls.extend(requests.start(candidate));
                 }
             }
             None if queue.is_empty() && tried_former_locations => {
-                return Err(errors.into_error(plan, parts.len()));
+                Box::pin(requests.search(&mut parts)).await;
+                if parts.len() < k {
+                    return Err(errors.into_error(plan, parts.len()));
+                }
             }
             None => {
                 if queue.is_empty() {
@@ -509,7 +522,7 @@ pub async fn fetch_shards(
                 }
                 let needed_count = k.saturating_sub(parts.len());
                 for candidate in take_candidates(&mut queue, needed_count) {
-                    calls.push(request_shard(candidate));
+                    calls.extend(requests.start(candidate));
                 }
             }
         }
@@ -587,23 +600,122 @@ type ShardResponse = (
     Result<(ShardHeader, Bytes), RequestError>,
 );
 
+/// Starts the shard requests of one fetch.
+struct ShardRequests<'a> {
+    cluster: &'a Arc<Cluster>,
+    layout: &'a Arc<Layout>,
+    plan: &'a FetchPlan<'a>,
+    cache_node: Option<NodeId>,
+    /// The candidates that are relayed, each with its relay until the request has started.
+    relays: BTreeMap<Candidate, Option<NodeId>>,
+}
+
+impl ShardRequests<'_> {
+    /// Requests a shard. A node that is known to be unreachable is tried both directly and through a
+    /// relay, so that the fetch does not wait for a timeout.
+    fn start(&mut self, candidate: Candidate) -> Vec<BoxFuture<'static, ShardResponse>> {
+        if let Some(relay) = self.relays.get_mut(&candidate).and_then(Option::take) {
+            return vec![self.spawn(candidate, Some(relay))];
+        }
+        let mut reads = vec![self.spawn(candidate, None)];
+        let owner = self.layout.node_of(candidate.1);
+        if owner.is_some_and(|owner| self.cluster.links.is_down(owner.id))
+            && let Some(relay) = self.choose_relay(candidate)
+        {
+            self.relays.insert(candidate, None);
+            reads.push(self.spawn(candidate, Some(relay)));
+        }
+        reads
+    }
+
+    /// Returns whether a candidate that failed with `error` is worth starting again, through a relay.
+    fn plan_relay(&mut self, candidate: Candidate, error: &RequestError) -> bool {
+        let is_unreachable = matches!(error.code, ErrorCode::Timeout | ErrorCode::NodeUnreachable);
+        let relay = self.choose_relay(candidate).filter(|_| is_unreachable);
+        if relay.is_some() {
+            self.relays.insert(candidate, relay);
+        }
+        relay.is_some()
+    }
+
+    /// Returns a node in a third site, unless the candidate has already been relayed.
+    fn choose_relay(&self, candidate: Candidate) -> Option<NodeId> {
+        let (shard, volume) = candidate;
+        let owner = self.layout.node_of(volume)?;
+        if self.relays.contains_key(&candidate) {
+            return None;
+        }
+        let own_site = self.cluster.options.site.as_ref();
+        let relays = Vec::from_iter(self.responsive_nodes().filter(|node| {
+            node.state == NodeState::Up && node.site != owner.site && Some(&node.site) != own_site
+        }));
+        let position = usize::from(shard.0).checked_rem(relays.len())?;
+        Some(relays[position].id)
+    }
+
+    fn responsive_nodes(&self) -> impl Iterator<Item = &Node> {
+        self.layout.nodes.values().filter(|node| {
+            matches!(node.state, NodeState::Up | NodeState::Suspect)
+                && !self.cluster.links.is_down(node.id)
+        })
+    }
+
+    /// Asks every node for the shards that `parts` lacks, until it has `k`. A disk can have a copy
+    /// that the catalog does not record, for example after a rewind.
+    async fn search(&self, parts: &mut Vec<ShardPart>) {
+        let code = self.plan.committed.commit.code;
+        let mut reads = FuturesUnordered::new();
+        for shard in (0..=u8::MAX).map(ShardIndex).take(code.total()) {
+            if self.plan.exclude.contains(&shard) || parts.iter().any(|part| part.shard == shard) {
+                continue;
+            }
+            let nodes = self.responsive_nodes();
+            let nodes = nodes.filter(|node| node.roles.stores_shards());
+            reads.extend(nodes.map(|node| self.spawn((shard, ANY_VOLUME), Some(node.id))));
+        }
+        while parts.len() < code.data()
+            && let Some((shard, volume, result)) = reads.next().await
+        {
+            if let Ok((header, data)) = result
+                && parts.iter().all(|part| part.shard != shard)
+            {
+                pacsvault_model::sometimes!("recovery: shard found by asking every node");
+                parts.push(ShardPart {
+                    shard,
+                    volume,
+                    header,
+                    data,
+                });
+            }
+        }
+    }
+
+    fn spawn(
+        &self,
+        candidate: Candidate,
+        via: Option<NodeId>,
+    ) -> BoxFuture<'static, ShardResponse> {
+        let (shard, volume) = candidate;
+        let read = ShardRead {
+            columns: self.plan.columns.clone(),
+            verification: self.plan.verification,
+            via: via.or(self.cache_node.filter(|_| volume == CACHE_VOLUME)),
+            ..ShardRead::full(self.plan.committed, self.plan.stripe, shard, volume)
+        };
+        spawn_shard_read(self.cluster, self.layout, self.plan, read)
+    }
+}
+
 /// Starts a request for one shard. The request runs as its own task, so a timeout is recorded even
 /// if the stripe has already been read from other shards.
 fn spawn_shard_read(
     cluster: &Arc<Cluster>,
     layout: &Arc<Layout>,
     plan: &FetchPlan<'_>,
-    candidate: Candidate,
-    cache_node: Option<NodeId>,
+    read: ShardRead,
 ) -> BoxFuture<'static, ShardResponse> {
-    let (shard, volume) = candidate;
-    let full_read = ShardRead::full(plan.committed, plan.stripe, shard, volume);
-    let read = ShardRead {
-        columns: plan.columns.clone(),
-        verification: plan.verification,
-        cache_node,
-        ..full_read
-    };
+    let shard = read.id.shard;
+    let volume = read.volume;
     let (sender, receiver) = oneshot::channel();
     let task_cluster = cluster.clone();
     let layout = layout.clone();
@@ -613,10 +725,11 @@ fn spawn_shard_read(
         .spawn(Box::pin(TraceContext::current().attach(async move {
             let result = read.execute(&task_cluster, &layout).await;
             if let Err(error) = &result {
-                task_cluster.record_shard_failure(&layout, volume, error);
-                if volume == CACHE_VOLUME
+                if read.via.is_none() {
+                    task_cluster.record_shard_failure(&layout, volume, error);
+                } else if !read.is_relayed()
                     && matches!(error.code, ErrorCode::Timeout | ErrorCode::NodeUnreachable)
-                    && let Some(node) = serving_node(&layout, volume, cache_node)
+                    && let Some(node) = read.node(&layout)
                 {
                     task_cluster.suspect(node, error);
                 }
@@ -692,8 +805,9 @@ impl ShardErrors {
 pub struct ShardRead {
     pub id: ShardId,
     pub volume: VolumeId,
-    /// The node to read from if `volume` is [`CACHE_VOLUME`].
-    pub cache_node: Option<NodeId>,
+    /// The node to ask instead of the volume's own: a relay, or the node that [`CACHE_VOLUME`] or
+    /// [`ANY_VOLUME`] refers to.
+    pub via: Option<NodeId>,
     /// The Merkle root of the stripe according to the catalog.
     pub root: Digest,
     /// The byte range to read within the shard.
@@ -722,13 +836,24 @@ impl ShardRead {
                 shard,
             },
             volume,
-            cache_node: None,
+            via: None,
             root: stripe_record.shard_root,
             columns: 0..code.shard_bytes(stripe_record.stripe_bytes),
             verification: Verification::Digest,
             code,
             stripe_bytes: stripe_record.stripe_bytes,
         }
+    }
+
+    fn node<'a>(&self, layout: &'a Layout) -> Option<&'a Node> {
+        match self.via {
+            Some(node) => layout.nodes.get(&node),
+            None => layout.node_of(self.volume),
+        }
+    }
+
+    fn is_relayed(&self) -> bool {
+        self.via.is_some() && ![CACHE_VOLUME, ANY_VOLUME].contains(&self.volume)
     }
 
     /// Sends the request and verifies the response. The returned bytes are exactly the `columns` of
@@ -739,7 +864,7 @@ impl ShardRead {
         layout: &Layout,
     ) -> Result<(ShardHeader, Bytes), RequestError> {
         // The record may be newer than the layout, or may refer to a volume that has been removed.
-        let node = serving_node(layout, self.volume, self.cache_node).ok_or_else(|| {
+        let node = self.node(layout).ok_or_else(|| {
             let message = format!(
                 "volume {} is not in cluster layout version {}",
                 self.volume, layout.version
@@ -752,12 +877,19 @@ impl ShardRead {
             offset_bytes: self.columns.start,
             len_bytes: self.columns.end - self.columns.start,
             background: cluster.options.background,
+            relay: self.is_relayed(),
         };
         let len_bytes = get.len_bytes;
         let target = rpc_target(node);
         let call = cluster
             .peer
             .invoke(&target, get, cluster.options.shard_deadline);
+        // The duration of a relayed read says nothing about the link to the relay.
+        if self.is_relayed() {
+            let shard = call.await?;
+            pacsvault_model::sometimes!("recovery: shard read through a third site");
+            return self.verify(*shard);
+        }
         let shard = cluster
             .links
             .measure(

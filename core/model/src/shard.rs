@@ -24,6 +24,10 @@ impl std::fmt::Display for ShardId {
     }
 }
 
+/// The volume ID with which a read addresses whichever volume of a node has the shard. It is never
+/// in the layout.
+pub const ANY_VOLUME: VolumeId = VolumeId([0xFE; 16]);
+
 /// The metadata stored with a shard. It identifies the shard's stripe and allows the shard's bytes
 /// to be verified.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -10,7 +10,8 @@
 //! - The creation, renaming or removal of a file is durable only after a later [`Disk::sync_dir`]
 //!   has returned `Ok`.
 //! - After a failed sync, or any other error caused by the storage medium, the state of the file is
-//!   unknown. The caller must stop using the disk and must not retry.
+//!   unknown. The caller must not retry. Opening the file again discards the data that the failed
+//!   sync left only in memory, so the caller can then recover as after a crash.
 //! - An error caused by the process or its environment (a lack of file descriptors, memory,
 //!   permissions or free space) does not create, rename or remove any file. A write that fails in
 //!   this way changes at most the range that was to be written.

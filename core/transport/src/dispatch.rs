@@ -571,6 +571,7 @@ mod tests {
                 offset_bytes: 0,
                 len_bytes,
                 background: false,
+                relay: false,
             })
         };
         assert_eq!(

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     gateway::attribute_value,
-    ingest::{AcceptError, Accepted, IngestOptions, ingest},
+    ingest::{AcceptError, Accepted, Hold, IngestOptions, ingest},
 };
 
 /// The memory for the result of one part, as JSON values and then as text, without its URL.
@@ -225,13 +225,19 @@ pub async fn store(
     let peer = state.gateway.config().unlisted_peer(state.gateway.tenant());
     let base = base_url(&headers);
     state.gateway.check_write_access(&peer.tenant).await?;
-    let options = || IngestOptions {
+    let options = |results: &StoreResults| IngestOptions {
         peer: &peer,
         expected_study: study.clone(),
         command: None,
         default_issuer: peer.default_issuer(),
         // Only the access policy restricts the users of DICOMweb.
         may_reject: true,
+        // A request with many instances must not wait for each of them.
+        hold: if results.has_retryable_failure {
+            Hold::none()
+        } else {
+            Hold::begin()
+        },
     };
     let bytes = body.into_data_stream().map_err(io::Error::other);
     let mut results = StoreResults::default();
@@ -256,7 +262,7 @@ pub async fn store(
             memory
                 .grow_by(RESULT_MEMORY_BYTES + 4 * base.len() as u64)
                 .await?;
-            let result = ingest(&state.gateway, part, options()).await;
+            let result = ingest(&state.gateway, part, options(&results)).await;
             results.record(result, &base)?;
         }
         memory.keep_for_request();
@@ -265,7 +271,8 @@ pub async fn store(
             .iter()
             .any(|media_type| content_type.starts_with(media_type))
     {
-        results.record(ingest(&state.gateway, bytes, options()).await, &base)?;
+        let result = ingest(&state.gateway, bytes, options(&results)).await;
+        results.record(result, &base)?;
     } else {
         let text = "unsupported Content-Type; use multipart/related; type=\"application/dicom\", \
                     or application/dicom for one file";

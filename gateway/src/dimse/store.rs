@@ -31,7 +31,7 @@ use tokio::sync::OnceCell;
 
 use crate::{
     gateway::Gateway,
-    ingest::{AcceptError, IngestOptions, ingest},
+    ingest::{AcceptError, Hold, IngestOptions, ingest},
 };
 
 /// Handles the C-STORE requests of one association.
@@ -56,6 +56,7 @@ impl StoreService {
 
     /// Handles a C-STORE request.
     pub(super) async fn handle(&self, mut request: DimseRequest) -> io::Result<()> {
+        let hold = Hold::begin();
         let class = request.command.0.ascii(tags::AFFECTED_SOP_CLASS_UID);
         let instance = request.command.0.ascii(tags::AFFECTED_SOP_INSTANCE_UID);
         let syntax = request.context()?.transfer_syntax.clone();
@@ -113,6 +114,7 @@ impl StoreService {
             }),
             default_issuer: self.peer.default_issuer(),
             may_reject: allows(&self.peer.allow, Operation::Reject),
+            hold,
         };
         let started_at = std::time::Instant::now();
         let result = ingest(&self.gateway, file, options).await;

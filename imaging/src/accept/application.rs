@@ -13,6 +13,7 @@ use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 use tokio::sync::{OnceCell, watch};
 
 use super::{
+    hold::Hold,
     incoming::{Incoming, Route},
     sender::{Sender, StoreOptions},
 };
@@ -109,7 +110,7 @@ pub async fn pack_member(
         ));
     }
     let arrival = arrival
-        .get_or_try_init(|| incoming.describe(archive))
+        .get_or_try_init(|| incoming.describe(archive, Hold::none()))
         .await?;
     incoming.assign_issuer(arrival.study_issuer.as_deref());
     Ok((

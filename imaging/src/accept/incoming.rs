@@ -30,6 +30,7 @@ use pacsvault_ports::{
 use super::{
     error::AcceptError,
     head::Head,
+    hold::Hold,
     rejection_notes,
     repeated::{Repeated, Transcoder},
     sender::Sender,
@@ -58,9 +59,18 @@ pub struct Incoming {
 /// The way in which an instance is written.
 pub enum Route {
     /// With retries, for a sender that does not retry.
-    Store,
+    Store(Hold),
     /// With one attempt, and without a buffer.
     StoreOnce,
+}
+
+impl Route {
+    fn hold(&self) -> Hold {
+        match self {
+            Self::Store(hold) => *hold,
+            Self::StoreOnce => Hold::none(),
+        }
+    }
 }
 
 /// An instance that can be acknowledged.
@@ -224,6 +234,7 @@ impl Incoming {
     pub(super) async fn describe(
         &mut self,
         archive: &Archive,
+        hold: Hold,
     ) -> Result<v1::Arrival, RequestError> {
         let attributes = &self.header.attributes;
         let lacks_issuer = attribute_value(attributes, tags::ISSUER_OF_PATIENT_ID).is_empty();
@@ -248,7 +259,7 @@ impl Incoming {
             }
             Err(_) => request.patient = patient,
         }
-        archive.call(request).await
+        hold.run(|| archive.call(request.clone())).await
     }
 
     /// Gives an instance without an issuer that of its study, or else that of its sender.
@@ -260,7 +271,8 @@ impl Incoming {
     }
 
     async fn write(mut self, archive: &Archive, route: Route) -> Result<Accepted, RequestError> {
-        let arrival = self.describe(archive).await?;
+        let hold = route.hold();
+        let arrival = self.describe(archive, hold).await?;
         self.assign_issuer(arrival.study_issuer.as_deref());
         let Self {
             header,
@@ -278,6 +290,10 @@ impl Incoming {
             } else {
                 upload::put_keeping_source(archive, put_header.clone(), content).await
             };
+            let attempt = || archive.put(put_header.clone(), &source, &|_| {});
+            let result = hold
+                .resume(result, || source.is_replayable(), attempt)
+                .await;
             if !matches!(&result, Err(error) if error.code == ErrorCode::ReplacementDenied) {
                 return Ok(Accepted {
                     header,
@@ -303,7 +319,7 @@ impl Incoming {
             arrival,
             transcoder: self.transcoder,
         };
-        let (output, is_equivalent) = Box::pin(repeated.store(content)).await?;
+        let (output, is_equivalent) = Box::pin(repeated.store(content, hold)).await?;
         Ok(Accepted {
             header,
             output,

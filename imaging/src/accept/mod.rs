@@ -17,6 +17,7 @@ mod application;
 mod error;
 mod fingerprint;
 mod head;
+mod hold;
 mod incoming;
 pub(crate) mod rejection_notes;
 mod repeated;
@@ -24,6 +25,7 @@ mod sender;
 mod spool;
 mod truncation;
 
+pub use self::hold::Hold;
 pub use application::{Stored, pack_member, store_source, store_stream};
 pub use error::AcceptError;
 pub use incoming::{Accepted, Incoming, Route};

@@ -35,6 +35,7 @@ use pacsvault_ports::{
 
 use super::{
     fingerprint::Fingerprint,
+    hold::Hold,
     spool::{self, Spool},
 };
 use crate::{
@@ -63,7 +64,11 @@ pub struct Repeated<'a> {
 
 impl Repeated<'_> {
     /// Returns the result of the write, and whether it is for other bytes than those of `file`.
-    pub async fn store(&self, file: FileStream) -> Result<(PutOutput, bool), RequestError> {
+    pub async fn store(
+        &self,
+        file: FileStream,
+        hold: Hold,
+    ) -> Result<(PutOutput, bool), RequestError> {
         let spool = match Spool::in_memory(file).await? {
             Ok(spool) => spool,
             Err(file) => {
@@ -83,7 +88,7 @@ impl Repeated<'_> {
                 Box::pin(Spool::in_cluster(self.archive, header, file)).await?
             }
         };
-        let result = Box::pin(self.store_spooled(&spool)).await;
+        let result = hold.run(|| Box::pin(self.store_spooled(&spool))).await;
         Box::pin(spool.discard(self.archive)).await;
         result
     }

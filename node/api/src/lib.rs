@@ -230,9 +230,7 @@ async fn store(
             None => Ok(None),
         }
     });
-    let stored = accept::store_stream(&archive, &tenant, &options, file.boxed())
-        .await
-        .map_err(allow_failover)?;
+    let stored = accept::store_stream(&archive, &tenant, &options, file.boxed()).await?;
     Ok(api::StoreResponse {
         receipt: Some(convert(&v1::Receipt::from(&stored.output.receipt))),
         signed_receipt: stored.output.signed_receipt.into(),
@@ -241,14 +239,6 @@ async fn store(
         is_equivalent: stored.is_equivalent,
         warnings: stored.warnings,
     })
-}
-
-/// A write is dated by this node's clock. If that is wrong, another node can accept the write.
-fn allow_failover(mut error: RequestError) -> RequestError {
-    if matches!(error.code, ErrorCode::WriteExpired | ErrorCode::ClockSkew) {
-        error.class = Class::Retry;
-    }
-    error
 }
 
 async fn next_part(

@@ -3,7 +3,7 @@
 use pacsvault_model::{
     catalog::{Error, Rejection, ViewError},
     ids::{LogIndex, Term, WallMillis},
-    origin::Origin,
+    origin::{Origin, Principal},
     wire::{InvalidField, v1},
 };
 
@@ -71,6 +71,11 @@ impl<'a> CommandContext<'a> {
             forbids_replacement: false,
             is_replay: false,
         }
+    }
+
+    /// Returns whether a node has proposed the command in its own name.
+    pub fn is_from_node(&self) -> bool {
+        matches!(self.origin.principal, Principal::Node(_)) && self.origin.on_behalf_of.is_empty()
     }
 
     /// Returns the marker for a version record that this command deletes or replaces.

@@ -367,10 +367,10 @@ impl Machine {
                 state: VolumeState::Fenced,
             } => cluster.fence_volume(overlay, context, versions, *volume),
             Command::ForceFenceVolume { volume } => {
-                cluster.set_volume_state(overlay, *volume, VolumeState::Fenced)
+                cluster.set_volume_state(overlay, context, *volume, VolumeState::Fenced)
             }
             Command::SetVolumeState { volume, state } => {
-                cluster.set_volume_state(overlay, *volume, *state)
+                cluster.set_volume_state(overlay, context, *volume, *state)
             }
             Command::UnfenceVolume { volume } => cluster.unfence_volume(overlay, *volume),
             Command::SetDrain { target, draining } => {
@@ -522,6 +522,9 @@ impl Machine {
                 let restored = restore::revert(txn, versions, key, *to)?;
                 txn.record_versions("restore", &restored, "");
                 Ok(())
+            }
+            GovernanceCommand::ReviewVersion(key, version) => {
+                Ok(review::add_version(txn, key, *version)?)
             }
             GovernanceCommand::RevertStudy(study, time) => {
                 restore::revert_study(txn, versions, study, *time)

@@ -18,8 +18,10 @@
 //!   acknowledged with the present durability of that version, or is rejected with a retryable
 //!   error.
 //! - If the current version is [lost](crate::loss), such a write takes the place of its shards.
+//! - A degraded write never replaces the same content if that is readable, and is fully redundant
+//!   once an outage ends.
 //!
-//! Only the last rule applies to commits in buckets. S3 writes are not affected, and follow the
+//! Only the last two rules apply to commits in buckets. S3 writes are not affected, and follow the
 //! versioning and Object Lock rules of S3.
 
 use pacsvault_model::{
@@ -78,6 +80,17 @@ pub(crate) fn check(
         && loss::is_lost(txn.overlay, txn.layout, current)?
     {
         return Ok(Decision::RepairOriginal(Box::new(original)));
+    }
+    if is_same_content && current.media_type == commit.media_type && !commit.strict {
+        let present = original.clone().with_current_durability(txn.layout);
+        let requested = &latest_profile.durability_target;
+        if present.degraded
+            && present.is_surviving_outage(txn.layout)
+            && covers(present.durability_target.failures(), requested)
+            && !meets_target(txn, durability, commit)
+        {
+            return Ok(Decision::KeepOriginal(Box::new(present)));
+        }
     }
     let is_own_pending_version = commit.key.document().is_some()
         && commit.media_type == PENDING_VERSION

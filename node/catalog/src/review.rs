@@ -1,5 +1,5 @@
 //! The review list, which holds the commands that a [rewind](crate::rewind) has undone until they are
-//! replayed or discarded.
+//! replayed or discarded. It also holds the versions among which `recover-catalog` cannot choose.
 //!
 //! An item is indexed by its *subjects*: its patients, or else its tenant, study or bucket.
 //!
@@ -11,8 +11,11 @@
 //! - Only a replay can delete from a study that an item concerns.
 
 use pacsvault_model::{
-    catalog::{Command, CommitRecord, Error, Rejection, View, command::GovernanceCommand},
-    ids::{ObjectScope, WriteId},
+    catalog::{
+        Command, CommitRecord, Error, Rejection, View, command::GovernanceCommand,
+        history::RestorePoint,
+    },
+    ids::{ObjectKey, ObjectScope, VersionNumber, WriteId},
     pack::{PackCommand, PackMember},
     wire::{
         decode_framed, encode_framed, parse_optional_text,
@@ -127,6 +130,30 @@ pub(crate) fn insert(overlay: &mut Overlay<'_>, item: &mut v1::ReviewItem) -> Re
         overlay.put(key, Vec::new());
     }
     store(overlay, item);
+    Ok(())
+}
+
+/// Lists the choice between the current content of an instance and that of `version`. The item is
+/// opposed, so that it is replayed only if it is selected by its number.
+pub(crate) fn add_version(
+    txn: &mut Txn<'_, '_>,
+    key: &ObjectKey,
+    version: VersionNumber,
+) -> Result<(), Error> {
+    let actor = txn.context.origin.sender();
+    let mut item = v1::ReviewItem {
+        kind: ReviewKind::Correction.into(),
+        scope: ObjectScope::containing(key).to_string(),
+        origin: Some((&txn.context.origin.without_source()).into()),
+        time_millis: txn.context.time.0,
+        detail: format!("replace {key} with the different content of its version {version}"),
+        opposed_by: actor.clone(),
+        actor,
+        ..v1::ReviewItem::default()
+    };
+    insert(txn.overlay, &mut item)?;
+    let revert = GovernanceCommand::Revert(key.clone(), RestorePoint::Version(version));
+    add_command(txn.overlay, &mut item, Some(revert.into()), 0);
     Ok(())
 }
 

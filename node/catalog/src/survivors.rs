@@ -121,6 +121,14 @@ fn add_survivor(layout: &mut Layout, id: NodeId, join: &JoinNode) -> Result<(), 
         replaced.state = NodeState::Removed;
     }
     layout.nodes.insert(id, node);
+    // A disk that was replaced later is gone. The cluster ends this fence if it was only missing.
+    for volume in layout.volumes.values_mut() {
+        let is_present = join.volumes.iter().any(|(other, _)| *other == volume.id);
+        if volume.node == id && !is_present && volume.state != VolumeState::Fenced {
+            volume.state = VolumeState::Fenced;
+            volume.fenced_automatically = true;
+        }
+    }
     for &(volume, capacity_bytes) in &join.volumes {
         let added = Volume {
             id: volume,
@@ -128,6 +136,7 @@ fn add_survivor(layout: &mut Layout, id: NodeId, join: &JoinNode) -> Result<(), 
             capacity_bytes,
             state: VolumeState::Up,
             draining: false,
+            fenced_automatically: false,
         };
         // The bucket of an object store node passes to the node that replaces it.
         layout.volumes.entry(volume).or_insert(added).node = id;

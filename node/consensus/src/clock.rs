@@ -9,13 +9,12 @@
 //! - Cluster time advances only to a time that a majority of the voters' clocks has reached,
 //!   according to samples no older than [`SAMPLE_MAX_AGE`]. One incorrect clock, including the
 //!   leader's, therefore cannot move it. A sole voter has only its own clock.
-//! - While too few clocks are known, or too few have reached the current cluster time, entries
-//!   repeat the current cluster time. This happens, for example, if one of three voters is down and
-//!   another is set to 1970. Correcting a clock ends such a pause, whereas a jump forward could not
-//!   be undone.
-//! - Cluster time does not follow an unexplained jump of the clocks until an operator confirms it.
-//!   Only time that the leader's monotonic clock has measured explains a jump. A long shutdown
-//!   therefore needs a confirmation too, because it looks like a restart with wrong clocks.
+//! - While too few clocks are known, entries repeat the current cluster time.
+//! - Cluster time follows a jump of up to [`JUMP_MAX`], such as a power failure causes. The retention
+//!   clock does not jump, so this never shortens retention. A longer jump needs a confirmation, because
+//!   it could not be undone. Until then, cluster time advances with the leader's monotonic clock.
+//! - If cluster time is well ahead of the clocks, it advances at half the speed of the leader's
+//!   monotonic clock. It so returns to real time, while leases, quotas and grants still expire.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,12 +32,10 @@ use crate::{
 
 /// How long a clock sample remains valid: 50 heartbeats.
 pub(crate) const SAMPLE_MAX_AGE: Duration = Duration::from_secs(10);
-/// How far cluster time may be ahead of the voters' clocks before it is reported to operators. At
-/// one day ahead, writers with correct clocks are rejected.
+/// How far cluster time may be ahead of the voters' clocks before it is reported to operators.
 const AHEAD_WARNING_MILLIS: u64 = 3_600_000;
-/// The largest step of the clocks that cluster time follows. It is less than the write window, so
-/// writes continue if the step is undone, and more than a shutdown overnight.
-const JUMP_MAX: Duration = Duration::from_secs(20 * 3_600);
+/// The largest step of the clocks that cluster time follows without a confirmation.
+const JUMP_MAX: Duration = Duration::from_secs(30 * 86_400);
 
 #[derive(Debug, Clone, Copy)]
 struct ClockSample {
@@ -50,6 +47,8 @@ struct ClockSample {
 #[derive(Default)]
 pub(crate) struct Clocks {
     samples: Mutex<BTreeMap<u64, ClockSample>>,
+    /// The latest catalog time, and when it was first seen.
+    catalog: Mutex<Option<ClockSample>>,
 }
 
 impl Clocks {
@@ -60,6 +59,17 @@ impl Clocks {
     /// Records the wall clock that replica `id` reported in a response.
     pub(crate) fn record(&self, id: u64, wall: WallMillis, received_at: MonoTime) {
         self.samples().insert(id, ClockSample { wall, received_at });
+    }
+
+    /// Returns for how long catalog time has had the value `catalog`, as far as this process knows.
+    pub(crate) fn age_of(&self, catalog: WallMillis, now: MonoTime) -> Duration {
+        let mut latest = self.catalog.lock();
+        latest.take_if(|sample| sample.wall != catalog);
+        let sample = latest.get_or_insert(ClockSample {
+            wall: catalog,
+            received_at: now,
+        });
+        now.0.saturating_sub(sample.received_at.0)
     }
 
     /// Returns the samples that have not expired, including `own`, which is this replica's ID and
@@ -143,17 +153,15 @@ pub(crate) struct TimeEvidence {
     pub(crate) catalog: WallMillis,
     /// The time that a majority of the voters' clocks has reached, if enough of them are known.
     pub(crate) majority: Option<WallMillis>,
-    /// The leader's wall clock at its start, plus the monotonic time since then.
-    pub(crate) projected: WallMillis,
-    pub(crate) uptime: Duration,
+    /// The monotonic time for which the leader has seen the value in `catalog`.
+    pub(crate) elapsed: Duration,
 }
 
 impl TimeEvidence {
     /// Returns how far the clocks are ahead of cluster time, if elapsed time does not explain it.
     pub(crate) fn unexplained_jump(self) -> Option<Duration> {
         let jump = self.since_last_entry(self.majority?);
-        let elapsed = self.since_last_entry(self.projected).min(self.uptime);
-        (self.catalog.0 > 0 && jump > elapsed + JUMP_MAX).then_some(jump)
+        (self.catalog.0 > 0 && jump > self.elapsed + JUMP_MAX).then_some(jump)
     }
 
     /// Returns how far cluster time is ahead of the clocks, if operators should know.
@@ -164,13 +172,14 @@ impl TimeEvidence {
 
     /// Returns the timestamp for a new entry, which is never earlier than the catalog's time.
     pub(crate) fn entry_time(self) -> WallMillis {
-        let time = if self.unexplained_jump().is_none() {
-            self.majority
+        let elapsed_ms = u64::try_from(self.elapsed.as_millis()).unwrap_or(0);
+        if self.unexplained_jump().is_some() {
+            WallMillis(self.catalog.0 + elapsed_ms)
+        } else if self.time_ahead().is_some() {
+            WallMillis(self.catalog.0 + elapsed_ms / 2)
         } else {
-            // The projection is also wrong if the leader has started after the jump.
-            Some(self.projected).filter(|time| self.since_last_entry(*time) <= JUMP_MAX)
-        };
-        time.map_or(self.catalog, |time| time.max(self.catalog))
+            self.majority.unwrap_or(self.catalog).max(self.catalog)
+        }
     }
 
     fn since_last_entry(self, time: WallMillis) -> Duration {
@@ -203,31 +212,27 @@ mod tests {
                 (1, WallMillis(own)),
                 at(101),
             ),
-            projected: WallMillis(own),
-            uptime: Duration::ZERO,
+            elapsed: Duration::ZERO,
         };
         evidence.entry_time().0
     }
 
     #[test]
-    fn time_follows_only_an_explained_jump() {
-        let after = |hours: u64| WallMillis(NOW_MS + hours * 3_600_000);
-        // All values are hours. Times are relative to the last entry.
-        for (case, majority, projected, uptime, expected) in [
-            ("small step", 2, 0, 100, 2),
-            ("jump", 48, 1, 100, 1),
-            ("outage without a restart", 48, 48, 100, 48),
-            ("shutdown overnight", 16, 16, 0, 16),
-            ("restart with wrong clocks", 48, 48, 0, 0),
-            ("clocks corrected after that restart", 1, 48, 1, 1),
+    fn time_follows_only_a_plausible_jump() {
+        let day = |days: u64| WallMillis(NOW_MS + days * 86_400_000);
+        // The last entry is from day 10.
+        for (case, majority, elapsed_days, expected) in [
+            ("power failure", 13, 0, 13),
+            ("outage without a restart", 70, 60, 70),
+            ("implausible jump", 400, 2, 12),
+            ("clocks corrected after a jump", 0, 2, 11),
         ] {
             let evidence = TimeEvidence {
-                catalog: after(0),
-                majority: Some(after(majority)),
-                projected: after(projected),
-                uptime: Duration::from_secs(uptime * 3_600),
+                catalog: day(10),
+                majority: Some(day(majority)),
+                elapsed: Duration::from_secs(elapsed_days * 86_400),
             };
-            assert_eq!(evidence.entry_time(), after(expected), "{case}");
+            assert_eq!(evidence.entry_time(), day(expected), "{case}");
         }
     }
 

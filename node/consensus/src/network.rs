@@ -95,7 +95,6 @@ pub(crate) struct Network {
     pub(crate) chunk_bytes: u32,
     pub(crate) log: LogStore,
     pub(crate) clocks: Clocks,
-    wall_at_start: WallMillis,
     pub(crate) match_indexes: MatchIndexes,
     /// The most recent match index from a peer that this replica has found in its own log.
     verified_match: Mutex<Option<LogId>>,
@@ -161,7 +160,6 @@ impl Network {
             member,
             checkpoints: Checkpoints::new(state.clone(), env.clone()),
             started_at: env.now(),
-            wall_at_start: env.wall(),
             env,
             peer,
             state,
@@ -283,14 +281,13 @@ impl Network {
     }
 
     pub(crate) fn time_evidence(&self, voters: &[BTreeSet<u64>]) -> TimeEvidence {
-        let uptime_ms = u64::try_from(self.uptime().as_millis()).unwrap_or(u64::MAX);
+        let catalog = self.state.published().time;
         TimeEvidence {
-            catalog: self.state.published().time,
+            catalog,
             majority: self
                 .clocks
                 .majority_time(voters, self.own_clock(), self.env.now()),
-            projected: WallMillis(self.wall_at_start.0.saturating_add(uptime_ms)),
-            uptime: self.uptime(),
+            elapsed: self.clocks.age_of(catalog, self.env.now()),
         }
     }
 

@@ -162,7 +162,7 @@ async fn node_locations(
         } else {
             (
                 ErasureLocationState::Pending,
-                "the node has not opened the volume; mount its disk and restart the node",
+                "the node has not opened the volume; mount its disk",
             )
         };
         locations.push(ErasureLocation {

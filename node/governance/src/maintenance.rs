@@ -198,10 +198,13 @@ async fn advance_clock(node: &LocalNode, progress: &mut MaintenanceProgress) -> 
         .now()
         .0
         .saturating_sub(progress.clock_observed_at);
-    let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
+    let wall_millis = node.parts.env.wall().0;
+    // Catalog time stays ahead after wrong clocks have been corrected, so it is no sufficient limit.
+    let elapsed_ms = u64::try_from(elapsed.as_millis())
+        .unwrap_or(u64::MAX)
+        .min(wall_millis.saturating_sub(clock_millis));
     // Estimate the value of the clock after a tick. As in the catalog, a tick adds the elapsed time
     // plus one eighth, but does not advance the clock beyond the current time.
-    let wall_millis = node.parts.env.wall().0;
     let reachable_millis = clock_millis
         .saturating_add(elapsed_ms + elapsed_ms / 8)
         .min(wall_millis);

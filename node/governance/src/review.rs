@@ -78,8 +78,8 @@ pub fn check_not_withheld(context: &RequestContext<'_>, scope: &ObjectScope) -> 
         return Ok(());
     }
     let text = format!(
-        "cannot read {scope}: it is withheld until the changes that a rewind has undone are \
-         replayed or discarded; see `pacsvault cluster rewind list`"
+        "cannot read {scope}: it is withheld until the changes that a rewind or a recovery has \
+         listed are replayed or discarded; see `pacsvault cluster rewind list`"
     );
     Err(RequestError::new(Class::Reject, ErrorCode::RecoveryIncomplete, text).into())
 }

@@ -13,14 +13,14 @@
 //! # Volumes
 //!
 //! The state of a volume changes only while its node sends heartbeats. A volume that the heartbeats
-//! omit becomes [`VolumeState::Down`] after `down_after` and is fenced after `lost_after`. The
+//! omit or report as down becomes [`VolumeState::Down`] after `down_after`, and is fenced after
+//! `lost_after`. It is unfenced when its node serves it again, unless an operator has fenced it. The
 //! states `Up` and `ReadOnly` take effect after the node has reported them for `up_after`. A report
-//! that a volume is fenced takes effect immediately. When an operator unfences a volume, earlier
+//! that a volume is fenced takes effect immediately. When a volume is unfenced, earlier
 //! reports about it are discarded.
 //!
 //! A volume that is reported as stalled becomes `Down` immediately, because its node has already
-//! waited. The time of a stall does not count toward `lost_after`: the data is probably intact, and
-//! only an operator could undo the fencing.
+//! waited. The time of a stall does not count toward `lost_after`, because the data is probably intact.
 //!
 //! # Time
 //!
@@ -313,11 +313,18 @@ impl VolumeTracker {
     /// ensure that the node has a recent heartbeat.
     fn next_state(
         &self,
-        state: VolumeState,
+        volume: &Volume,
         node_tracker: &NodeTracker,
         config: &HealingConfig,
     ) -> Option<VolumeState> {
+        let state = volume.state;
         match (state, self.reported) {
+            (VolumeState::Fenced, Some((VolumeState::Up | VolumeState::ReadOnly, _)))
+                if volume.fenced_automatically =>
+            {
+                pacsvault_model::sometimes!("recovery: volume unfenced automatically");
+                Some(VolumeState::Down)
+            }
             (VolumeState::Fenced, _) => None,
             (_, Some((VolumeState::Fenced, _))) => Some(VolumeState::Fenced),
             (_, Some((reported, since))) => {
@@ -401,7 +408,7 @@ impl Liveness {
                 node_tracker.has_recent_heartbeat(self.active_time, &self.config)
             })?;
             let state = node_tracker.volumes.get(&volume.id)?.next_state(
-                volume.state,
+                volume,
                 node_tracker,
                 &self.config,
             )?;

@@ -104,11 +104,9 @@ fn apply(layout: &mut Layout, command: &Command) {
             layout.nodes.get_mut(node).expect("a known node").state = *state;
         }
         Command::SetVolumeState { volume, state } => {
-            layout
-                .volumes
-                .get_mut(volume)
-                .expect("a known volume")
-                .state = *state;
+            let record = layout.volumes.get_mut(volume).expect("a known volume");
+            record.state = *state;
+            record.fenced_automatically = *state == VolumeState::Fenced;
         }
         other => panic!("unexpected command: {other:?}"),
     }
@@ -374,7 +372,7 @@ fn heartbeats_from_non_members_are_ignored() {
 }
 
 #[test]
-fn unserved_volume_is_eventually_fenced() {
+fn unserved_volume_is_fenced_until_it_is_served() {
     let mut fixture = Fixture::new();
     fixture.run(5);
     fixture.reports.insert(0, vec![]);
@@ -388,13 +386,8 @@ fn unserved_volume_is_eventually_fenced() {
     assert_eq!(fixture.volume(0), VolumeState::Fenced);
     assert_eq!(fixture.node(0), NodeState::Up);
     fixture.reports.insert(0, vec![(0, VolumeState::Up)]);
-    fixture.run(1_000);
-    assert_eq!(
-        fixture.volume(0),
-        VolumeState::Fenced,
-        "heartbeats cannot unfence a volume"
-    );
-    assert_eq!(fixture.proposed.len(), 2);
+    fixture.run(10);
+    assert_eq!(fixture.volume(0), VolumeState::Up);
 }
 
 #[test]
@@ -717,6 +710,9 @@ proptest! {
                             (VolumeState::Down, VolumeState::Fenced) => {
                                 prop_assert!(active_time - model.last_listed_at >= config.lost_after);
                             }
+                            (VolumeState::Fenced, VolumeState::Down) => {
+                                prop_assert!(model.last_listed_at == model.last_heartbeat_at, "the last heartbeat must list the volume");
+                            }
                             (from, VolumeState::Up | VolumeState::ReadOnly) => {
                                 prop_assert!(from != *state && from != VolumeState::Fenced);
                                 prop_assert!(model.last_listed_at == model.last_heartbeat_at, "the last heartbeat must list the volume");
@@ -733,7 +729,7 @@ proptest! {
                 }
             }
         }
-        // After the faults stop, every node and every unfenced volume must return to `Up`.
+        // After the faults stop, every node and every volume must return to `Up`.
         for _ in 0..200 {
             now += Duration::from_millis(500);
             for node in 0..4 {
@@ -744,7 +740,7 @@ proptest! {
             }
         }
         prop_assert!(layout.nodes.values().all(|node| node.state == NodeState::Up));
-        prop_assert!(layout.volumes.values().all(|record| matches!(record.state, VolumeState::Up | VolumeState::Fenced)));
+        prop_assert!(layout.volumes.values().all(|record| record.state == VolumeState::Up));
         prop_assert_eq!(liveness.tick(now, &layout), Vec::new());
     }
 }

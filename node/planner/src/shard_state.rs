@@ -146,18 +146,25 @@ impl Deferral {
 /// Classifies shards and volumes using the layout, the heartbeat ages and the reported free space.
 pub(super) struct ShardClassifier<'a> {
     pub(super) input: PlannerInput<'a>,
-    /// The sites in which no storage node is up.
+    /// The sites in which every storage node is down or has only volumes that are down.
     sites_unresponsive: BTreeSet<&'a SiteName>,
 }
 
 impl<'a> ShardClassifier<'a> {
     pub(super) fn new(input: &PlannerInput<'a>) -> Self {
         let mut has_up_node: BTreeMap<&SiteName, bool> = BTreeMap::new();
+        let has_volume = |node: &Node, states: &[VolumeState]| {
+            let mut volumes = input.layout.volumes.values();
+            volumes.any(|volume| volume.node == node.id && states.contains(&volume.state))
+        };
         let nodes = input.layout.nodes.values();
         for node in
             nodes.filter(|node| node.roles.stores_shards() && node.state != NodeState::Removed)
         {
-            *has_up_node.entry(&node.site).or_default() |= node.state == NodeState::Up;
+            let has_lost_storage = has_volume(node, &[VolumeState::Down])
+                && !has_volume(node, &[VolumeState::Up, VolumeState::ReadOnly]);
+            *has_up_node.entry(&node.site).or_default() |=
+                node.state == NodeState::Up && !has_lost_storage;
         }
         let sites_unresponsive: BTreeSet<&SiteName> = has_up_node
             .into_iter()
@@ -208,9 +215,12 @@ impl<'a> ShardClassifier<'a> {
                 return ShardState::PresumedLost;
             }
             (_, VolumeState::Fenced) => return ShardState::Destroyed,
-            // The outage of a provider is that of a site, and rarely means that data is lost.
+            // The outage of a provider or of a site's storage array is that of a site, and rarely
+            // means that data is lost.
             (NodeState::Up | NodeState::Suspect | NodeState::Down, VolumeState::Down)
-                if node.roles.object_store && !draining =>
+                if !draining
+                    && (node.roles.object_store
+                        || self.sites_unresponsive.contains(&node.site)) =>
             {
                 return ShardState::Awaited(Outage::Site(&node.site));
             }

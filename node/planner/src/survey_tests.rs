@@ -337,6 +337,14 @@ proptest! {
         let unavailable: Vec<u64> = fixture.layout.nodes.values()
             .filter(|node| matches!(node.state, NodeState::Down | NodeState::Suspect)).map(|node| node.id.0).collect();
         unavailable.into_iter().for_each(|node| fixture.set_node(node, NodeState::Lost, 100_000));
+        // Repair also waits for a site whose volumes are all down, until they are fenced.
+        let layout = fixture.layout.clone();
+        let site_of = |volume: &VolumeId| layout.node_of(*volume).map(|node| &node.site);
+        for record in fixture.layout.volumes.values_mut().filter(|record| record.state == VolumeState::Down) {
+            if !layout.volumes.keys().any(|other| site_of(other) == site_of(&record.id) && layout.is_available(*other)) {
+                record.state = VolumeState::Fenced;
+            }
+        }
         let unreadable = fixture.durability(&state).is_empty();
         fixture.heal(&mut state);
         let final_plan = plan_stripe(&state, &fixture.input());

@@ -114,6 +114,7 @@ impl ClusterSpace {
                     .fold(0, u64::saturating_add),
                 state: VolumeState::Up,
                 draining: false,
+                fenced_automatically: false,
             };
             merged.volumes.insert(first.id, combined);
         }

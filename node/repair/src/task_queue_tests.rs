@@ -37,6 +37,7 @@ fn layout(nodes: u8) -> Layout {
         capacity_bytes: 1 << 40,
         state: VolumeState::Up,
         draining: false,
+        fenced_automatically: false,
     };
     Layout {
         cluster: ClusterId([7; 16]),

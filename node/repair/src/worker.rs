@@ -44,7 +44,7 @@ use pacsvault_coordinator::{Coordinator, Options, ReceiptSigner};
 use pacsvault_model::{
     catalog::{Command, CommittedVersion, Outcome, Rejection, Relocate},
     codec::Coder,
-    health::{Task, report::RepairOutcome},
+    health::{RedundancyMargin, Task, report::RepairOutcome},
     ids::{Digest, ShardIndex, SiteName, VolumeId, WallMillis},
     layout::{Layout, NodeState, VolumeState, profile::Code},
     limits::{CHUNK_BYTES, RELOCATE_WINDOW_MILLIS},
@@ -237,15 +237,9 @@ impl Worker {
         governor
     }
 
-    /// Records the latency of a client shard request.
-    pub fn record_client_latency(&self, latency: Duration) {
-        self.governor()
-            .record_client_latency(self.env.now().0, latency);
-    }
-
     /// Returns the current rate limit in bytes per second, or 0 if there is no limit.
     pub fn allowed_rate(&self) -> u64 {
-        self.governor().allowed_rate(self.env.now().0)
+        self.governor().rate_limit
     }
 
     /// Returns the number of running tasks.
@@ -545,7 +539,8 @@ impl TaskExecution<'_> {
     }
 
     /// Returns the volumes that may have a copy of `shard`, in the order to try: `target` if it is
-    /// the current or former location, the current location, and the former location.
+    /// the current or former location or the stripe is unreadable, the current location, and the
+    /// former location.
     fn source_volumes(&self, shard: ShardIndex, target: Option<VolumeId>) -> Vec<VolumeId> {
         let current = self.task.expected.get(usize::from(shard.0)).copied();
         let former = self
@@ -554,7 +549,9 @@ impl TaskExecution<'_> {
             .get(&self.task.stripe)
             .and_then(|moved| moved.former.get(&shard))
             .copied();
-        let on_target = target.filter(|target| Some(*target) == current || Some(*target) == former);
+        let is_unreadable = self.task.margin == RedundancyMargin::Unreadable;
+        let on_target =
+            target.filter(|target| is_unreadable || [current, former].contains(&Some(*target)));
         let mut sources: Vec<VolumeId> = Vec::new();
         for volume in on_target.into_iter().chain(current).chain(former) {
             if !sources.contains(&volume) {

@@ -10,9 +10,10 @@ use pacsvault_model::{
 use pacsvault_ports::{
     BoxFuture,
     peer::{
-        Accepted, Class, ErrorCode, InitCluster, JoinVia, Principal, Reply, Request, RequestError,
-        Service, Target, TransferLeader, VerifyShards,
+        Accepted, Class, ErrorCode, GetShard, InitCluster, JoinVia, Principal, Reply, Request,
+        RequestError, Service, Target, TransferLeader, VerifyShards,
     },
+    trace_context::TraceContext,
 };
 
 use crate::node::Node;
@@ -21,6 +22,8 @@ use crate::node::Node;
 const FORWARD_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout of a forwarded scrub or shard verification request.
 const FORWARD_VERIFY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The idle timeout of a relayed shard read.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Implements [`Service`] for a [`Node`] by routing each request to one of its components.
 #[derive(Clone)]
@@ -37,6 +40,29 @@ impl Service for Dispatcher {
 }
 
 impl Dispatcher {
+    /// Reads a shard from the node that has its volume. The guard authorizes the reply.
+    async fn relay_shard(&self, get: GetShard) -> Result<Reply, RequestError> {
+        let node = &self.0;
+        let layout = node.replica.require()?.layout();
+        let owner = layout
+            .as_ref()
+            .and_then(|layout| layout.node_of(get.volume))
+            .ok_or_else(|| {
+                let text = format!("volume {} is not in the cluster layout", get.volume);
+                RequestError::new(Class::NotFound, ErrorCode::UnknownVolume, text)
+            })?;
+        let target = Target {
+            address: owner.address.clone(),
+            name: Some(owner.name.clone()),
+        };
+        let request = Request::GetShard(GetShard {
+            relay: false,
+            ..get
+        });
+        let read = async { node.peer.call(&target, request, RELAY_TIMEOUT).await };
+        TraceContext::current().with_actor(None).attach(read).await
+    }
+
     /// Routes one request. The large futures of infrequent requests are boxed, so that they do not
     /// enlarge the future of every shard request.
     async fn dispatch(self, caller: Principal, request: Request) -> Result<Reply, RequestError> {
@@ -46,6 +72,7 @@ impl Dispatcher {
         let is_forwarded = matches!(&caller, Principal::Node(name) if *name != node.identity.name);
         match request {
             Request::PutShard(put) => node.shards.put_shard(*put).await,
+            Request::GetShard(get) if get.relay => Box::pin(self.relay_shard(get)).await,
             Request::GetShard(get) if get.volume == CACHE_VOLUME => node.cache.get_shard(get).await,
             Request::GetShard(get) => node.shards.get_shard(get).await,
             Request::CheckShard(check) => {

@@ -58,6 +58,10 @@
 //! repair will overwrite it. A reader with an outdated record finds no shard, looks the record up
 //! again and reads from the current location, so a deletion costs it only a retry. [`crate::stale`]
 //! shows why a copy that is about to be referenced again is never deleted.
+//!
+//! If a stripe has too few shards at its recorded locations, the collector records a stale copy as
+//! the location of its shard. Repair then finds the copies that the catalog has never known, or has
+//! forgotten in a rewind.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -68,8 +72,8 @@ use std::{
 use metrics::counter;
 use pacsvault_catalog::{deduplicated_since, is_deduplicated, objects, packs, repair, review};
 use pacsvault_model::{
-    catalog::{CommittedVersion, Error, View},
-    health::persisted_shards,
+    catalog::{CommittedVersion, Error, StripeRecord, View},
+    health::{Cause, RedundancyMargin, Task, persisted_shards},
     ids::{LogIndex, VolumeId, WallMillis, WriteId},
     layout::{Layout, NodeState, VolumeState, survival::survives},
     limits::{RELOCATE_WINDOW_MILLIS, WRITE_WINDOW_MILLIS},
@@ -77,14 +81,16 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     env::SharedEnv,
-    peer::{Class, ErrorCode, Freshness, RequestError},
+    peer::{Class, ErrorCode, Freshness, Peer, RequestError},
 };
 use pacsvault_repair::maintenance::pacing::{PASS_PAGE_PAUSE, pass_interval};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     queries::read_blocking,
-    slots::ReplicaSlot,
+    redundancy::is_fully_redundant,
+    released::Released,
+    slots::{RepairSlot, ReplicaSlot},
     stale::StaleCopyTracker,
     volumes::{LocalVolume, LocalVolumes},
 };
@@ -179,7 +185,7 @@ fn stale_copy_authority(
         .get(&shard.stripe)
         .map_or(record.index, |moved| moved.index);
     let commit = &record.commit;
-    let stripe = commit.stripes.get(usize::try_from(shard.stripe.0).ok()?)?;
+    let stripe = stripe_of(shard, record)?;
     let placed_shards = persisted_shards(&stripe.placement, stripe.persisted);
     let is_node_up = |volume| {
         layout
@@ -241,7 +247,9 @@ impl Cursor {
 /// Deletes the shards that are no longer needed from the volumes of this node.
 pub struct GarbageCollector {
     env: SharedEnv,
+    peer: Arc<dyn Peer>,
     replica: Arc<ReplicaSlot>,
+    repair: Arc<RepairSlot>,
     volumes: Arc<LocalVolumes>,
     cursors: Mutex<BTreeMap<VolumeId, Cursor>>,
 }
@@ -249,12 +257,16 @@ pub struct GarbageCollector {
 impl GarbageCollector {
     pub(crate) fn new(
         env: SharedEnv,
+        peer: Arc<dyn Peer>,
         replica: Arc<ReplicaSlot>,
+        repair: Arc<RepairSlot>,
         volumes: Arc<LocalVolumes>,
     ) -> Self {
         Self {
             env,
+            peer,
             replica,
+            repair,
             volumes,
             cursors: Mutex::default(),
         }
@@ -546,14 +558,23 @@ impl GarbageCollector {
                     layout: &layout,
                 },
             );
-            classified.map(|classified| (page, classified))
+            classified.map(|classified| (page, layout, classified))
         };
-        let (page, candidates) = read_blocking(&self.env, classify).await?;
+        let (page, layout, candidates) = read_blocking(&self.env, classify).await?;
         let DeletionCandidates {
             unreferenced,
             stale_copies,
+            placements,
+            adoptions,
             needed,
         } = candidates;
+        for task in adoptions {
+            let healer = self.repair.require_healer()?;
+            // The next pass tries again.
+            if let Err(error) = Box::pin(healer.worker().run(task)).await {
+                tracing::debug!(%error, "cannot record the copy of an unreadable stripe");
+            }
+        }
         let volume = local_volume.volume.as_ref();
         let released = self.volumes.released();
         let mut unneeded = BTreeMap::from_iter(unreferenced.keys().map(|shard| (*shard, None)));
@@ -562,10 +583,25 @@ impl GarbageCollector {
                 .iter()
                 .map(|(shard, index)| (*shard, Some(*index))),
         );
-        let due = released.release(volume, unneeded).await?.deletable;
+        let Released {
+            deletable: due,
+            if_redundant,
+            ..
+        } = released.release(volume, unneeded).await?;
         // A stale copy is watched only after its window, because the number of watches is limited.
         let due_copies = due.iter().filter(|shard| stale_copies.contains_key(shard));
-        let deletable = tracker.record_check(&page, &due_copies.copied().collect(), catalog_time);
+        let due_copies = due_copies.chain(&if_redundant).copied().collect();
+        let mut deletable = Vec::new();
+        for shard in tracker.record_check(&page, &due_copies, catalog_time) {
+            let placement = &placements[&shard];
+            if !if_redundant.contains(&shard)
+                || is_fully_redundant(self.peer.as_ref(), &layout, volume, shard, placement).await
+            {
+                deletable.push(shard);
+            } else {
+                tracker.unwatch(shard);
+            }
+        }
         let mut freed = 0;
         for (authority, shards) in group_by_authority(&due, &unreferenced) {
             freed += local_volume
@@ -621,16 +657,50 @@ struct DeletionCandidates {
     unreferenced: BTreeMap<ShardId, LogIndex>,
     /// The stale copies, each with the log index that authorizes its deletion.
     stale_copies: BTreeMap<ShardId, LogIndex>,
+    /// The recorded placement of the stripe of each stale copy.
+    placements: BTreeMap<ShardId, Vec<VolumeId>>,
+    /// The tasks that record the copies which unreadable stripes need.
+    adoptions: Vec<Task>,
     /// The shards that the catalog refers to.
     needed: BTreeSet<ShardId>,
 }
 
+fn stripe_of(shard: ShardId, record: &CommittedVersion) -> Option<&StripeRecord> {
+    let index = usize::try_from(shard.stripe.0).ok()?;
+    record.commit.stripes.get(index)
+}
+
 fn recorded_volume(shard: ShardId, record: &CommittedVersion) -> Option<VolumeId> {
-    let stripe = record
-        .commit
-        .stripes
-        .get(usize::try_from(shard.stripe.0).ok()?)?;
+    let stripe = stripe_of(shard, record)?;
     stripe.placement.get(usize::from(shard.shard.0)).copied()
+}
+
+/// Returns the task that records `local_volume` as the location of `shard`, if its stripe is
+/// unreadable and lacks that shard.
+fn adoption(
+    shard: ShardId,
+    local_volume: VolumeId,
+    record: &CommittedVersion,
+    layout: &Layout,
+) -> Option<Task> {
+    let stripe = stripe_of(shard, record)?;
+    let code = record.commit.code;
+    let mut available = persisted_shards(&stripe.placement, stripe.persisted);
+    available.retain(|placed| layout.is_available(placed.volume));
+    let is_needed = available.len() < code.data()
+        && available.iter().all(|placed| placed.shard != shard.shard)
+        && recorded_volume(shard, record).is_some()
+        && layout.is_writable(local_volume);
+    is_needed.then(|| Task {
+        write_id: shard.write_id,
+        stripe: shard.stripe,
+        expected: stripe.placement.clone(),
+        persisted: stripe.persisted,
+        moves: vec![(shard.shard, local_volume)],
+        cause: Cause::Repair,
+        margin: RedundancyMargin::Unreadable,
+        write_bytes: code.shard_bytes(stripe.stripe_bytes),
+    })
 }
 
 /// Looks up and classifies each shard of a sorted page. This function blocks on catalog reads.
@@ -667,10 +737,12 @@ fn classify_page(
                 Some(record) if recorded_volume(*shard, record) == Some(local_volume) => {
                     classified.needed.insert(*shard);
                 }
-                Some(_) => {
+                Some(record) => {
                     pacsvault_model::sometimes!(
                         "recovery: stale copy kept: its stripe still needs it"
                     );
+                    let task = adoption(*shard, local_volume, record, catalog.layout);
+                    classified.adoptions.extend(task);
                 }
                 None => {
                     pacsvault_model::sometimes!(
@@ -692,6 +764,11 @@ fn classify_page(
             }
             Disposition::Stale(authority) => {
                 classified.stale_copies.insert(*shard, authority);
+                let stripe = record.and_then(|record| stripe_of(*shard, record));
+                let placement = stripe.map(|stripe| stripe.placement.clone());
+                classified
+                    .placements
+                    .insert(*shard, placement.unwrap_or_default());
             }
         }
     }

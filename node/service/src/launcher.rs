@@ -13,7 +13,7 @@ use pacsvault_ports::{
 };
 use pacsvault_repair::{
     Healer, HealerParts, VolumeStatusSource,
-    maintenance::{Maintenance, MaintenanceParts, VolumeTrust},
+    maintenance::{Maintenance, MaintenanceParts},
 };
 use pacsvault_rewrite::{Rewriter, RewriterParts};
 
@@ -76,7 +76,6 @@ impl Launcher {
                 .iter()
                 .map(|(id, local)| (*id, local.volume.clone()))
                 .collect(),
-            trust: Arc::new(WeakVolumes(Arc::downgrade(&self.volumes))),
         });
         let rewriter = Rewriter::start(RewriterParts {
             env: self.env.clone(),
@@ -99,7 +98,7 @@ impl Launcher {
     }
 }
 
-/// Gives repair and maintenance access to the volumes. The reference is weak to avoid a cycle:
+/// Gives repair access to the volumes. The reference is weak to avoid a cycle:
 /// [`LocalVolumes`] also refers to repair and maintenance.
 struct WeakVolumes(Weak<LocalVolumes>);
 
@@ -118,19 +117,5 @@ impl VolumeStatusSource for WeakVolumes {
                 .and_then(|local| local.volume.as_disk()?.stalled_for())
                 .is_some()
         })
-    }
-}
-
-impl VolumeTrust for WeakVolumes {
-    fn is_trusted(&self, volume: VolumeId) -> bool {
-        self.0
-            .upgrade()
-            .is_some_and(|volumes| volumes.previous_failure(volume).is_none())
-    }
-
-    fn trust(&self, volume: VolumeId) {
-        if let Some(volumes) = self.0.upgrade() {
-            volumes.clear_failure(volume);
-        }
     }
 }

@@ -36,6 +36,7 @@ pub mod loopback;
 mod membership;
 mod node;
 mod queries;
+mod redundancy;
 mod released;
 mod rewrite;
 mod shards;

@@ -133,7 +133,13 @@ impl Node {
             repair.clone(),
             volumes.clone(),
         );
-        let garbage_collector = GarbageCollector::new(env, replica.clone(), volumes.clone());
+        let garbage_collector = GarbageCollector::new(
+            env,
+            peer.clone(),
+            replica.clone(),
+            repair.clone(),
+            volumes.clone(),
+        );
         Arc::new(Self {
             identity,
             peer,

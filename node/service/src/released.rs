@@ -7,8 +7,10 @@
 //!
 //! - A shard is deleted only after [`ReleasedShards`] has returned it as deletable.
 //! - That decision depends only on the node's own clocks, its configuration and its free space.
-//! - Only a *young* shard, whose write started within the window, is deletable before its window
-//!   ends. Its volume must be nearly full, and the node reports a warning.
+//! - A stale copy can leave the window early when its volume is filling up, but only after this node
+//!   has verified every shard of its stripe (see `redundancy`).
+//! - Of the other shards, only a *young* one, whose write started within the window, is deletable
+//!   before its window ends. Its volume must be nearly full, and the node reports a warning.
 //! - The ledger is not synced, because a lost row only restarts the window of its shard.
 //!
 //! # Layout
@@ -40,6 +42,8 @@ use crate::{queries::read_blocking, slots::ReplicaSlot};
 
 /// Young shards are reclaimed this far ahead of a limit, which leaves time for compaction.
 const RECLAIM_MARGIN_PERCENT: u64 = 2;
+/// Stale copies leave the window when clients can fill less than this share of their volume.
+const STALE_HEADROOM_PERCENT: u64 = 30;
 /// An unusual amount of destruction exceeds both this share of a volume's data and
 /// [`UNUSUAL_BYTES_MIN`]. A week of expiry removes 0.3% of a seven-year archive.
 const UNUSUAL_PERCENT: u64 = 2;
@@ -89,6 +93,8 @@ struct Totals {
 #[derive(Default)]
 pub(crate) struct Released {
     pub(crate) deletable: Vec<ShardId>,
+    /// The stale copies that are deletable if their stripes prove to be fully redundant.
+    pub(crate) if_redundant: Vec<ShardId>,
     /// The time until all other shards are deletable.
     pub(crate) remaining: Duration,
 }
@@ -124,7 +130,7 @@ impl ReleasedShards {
         if shards.is_empty() || replica.history().is_none() {
             return Ok(Released {
                 deletable: shards.into_keys().collect(),
-                remaining: Duration::ZERO,
+                ..Released::default()
             });
         }
         let view = replica.view();
@@ -149,6 +155,8 @@ impl ReleasedShards {
                 let remaining = ledger.remaining(&row);
                 if remaining.is_zero() {
                     released.deletable.push(shard);
+                } else if stale_since.is_some() && ledger.may_reclaim(shard, &row) {
+                    released.if_redundant.push(shard);
                 } else if ledger.may_reclaim(shard, &row) {
                     ledger.totals.shortened_until_millis = ledger.warning_end_millis();
                     released.deletable.push(shard);
@@ -286,18 +294,21 @@ impl Ledger {
     fn new(history: Arc<History>, volume: &dyn ShardVolume) -> Self {
         let status = volume.status();
         let unused_bytes = status.free_bytes + status.limits.reclaimable_bytes;
-        let headroom_bytes = if status.state == VolumeState::ReadOnly && volume.as_disk().is_some()
-        {
-            0
-        } else {
-            unused_bytes.saturating_sub(status.limits.reserve_bytes)
+        let headroom_percent = match status.state {
+            // The free space of a failed volume is unknown.
+            VolumeState::Down | VolumeState::Fenced => 100,
+            VolumeState::ReadOnly if volume.as_disk().is_some() => 0,
+            VolumeState::Up | VolumeState::ReadOnly => {
+                let headroom_bytes = unused_bytes.saturating_sub(status.limits.reserve_bytes);
+                headroom_bytes / ((status.used_bytes + unused_bytes) / 100).max(1)
+            }
         };
         Self {
             store: KvView(history.store().clone()),
             history,
             volume: status.volume,
             used_bytes: status.used_bytes,
-            headroom_percent: headroom_bytes / ((status.used_bytes + unused_bytes) / 100).max(1),
+            headroom_percent,
             totals: Totals::default(),
             batch: Batch::default(),
         }
@@ -399,6 +410,9 @@ impl Ledger {
     /// Redundant shards make space for repair. The last form of some content makes space only for
     /// new writes.
     fn may_reclaim(&self, shard: ShardId, row: &Row) -> bool {
+        if row.stale_since.is_some() {
+            return self.headroom_percent < STALE_HEADROOM_PERCENT;
+        }
         let limit_percent = if row.is_destroyed {
             0
         } else {

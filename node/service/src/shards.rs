@@ -4,7 +4,8 @@
 //!
 //! - A write ends the garbage collector's watch on the shard before it reaches the volume.
 //!   [`crate::stale`] explains why.
-//! - A volume is fenced if a write fails with `Error::Write` or `Error::Poisoned`.
+//! - A stale copy that is about to be deleted is never confirmed. Two nodes that verify each other's
+//!   copy therefore cannot both delete theirs.
 //! - A shard that cannot be read is marked as suspect.
 //! - Client requests make background work yield, and background requests do not.
 
@@ -13,7 +14,7 @@ use std::{sync::Arc, time::Duration};
 use pacsvault_model::{
     ids::{NodeName, VolumeId},
     limits::LIST_ROWS_MAX,
-    shard::ShardId,
+    shard::{ANY_VOLUME, ShardId},
 };
 use pacsvault_ports::{
     env::SharedEnv,
@@ -54,13 +55,6 @@ impl ShardService {
         } else {
             Purpose::Client
         };
-        if let Some(reason) = self.volumes.previous_failure(volume_id) {
-            return Err(Error::Poisoned {
-                volume: volume_id,
-                reason: reason.into(),
-            }
-            .into());
-        }
         let shard = put.header.id;
         let started_at = self.env.now().0;
         if self
@@ -82,27 +76,18 @@ impl ShardService {
         if !is_background {
             self.record_client_request();
         }
-        match self
-            .volume(volume_id)?
-            .put(put.header, put.data, purpose)
-            .await
-        {
-            Ok(durable) => {
-                if !is_background {
-                    self.record_client_latency(started_at, size_bytes);
-                }
-                Ok(Reply::PutShard(durable))
-            }
-            Err(error) => {
-                if matches!(error, Error::Write { .. } | Error::Poisoned { .. }) {
-                    self.volumes.fence(volume_id, &error.to_string());
-                }
-                Err(error.into())
-            }
+        let volume = self.volume(volume_id)?;
+        let durable = volume.put(put.header, put.data, purpose).await?;
+        if !is_background {
+            self.record_client_latency(started_at, size_bytes);
         }
+        Ok(Reply::PutShard(durable))
     }
 
-    pub(crate) async fn get_shard(&self, get: GetShard) -> Result<Reply, RequestError> {
+    pub(crate) async fn get_shard(&self, mut get: GetShard) -> Result<Reply, RequestError> {
+        if get.volume == ANY_VOLUME {
+            get.volume = self.find(get.id)?;
+        }
         let started_at = self.env.now().0;
         if !get.background {
             self.record_client_request();
@@ -161,7 +146,12 @@ impl ShardService {
         }
         let volume = self.volume(volume_id)?;
         let mut results = Vec::with_capacity(shards.len());
+        let tracker = self.volumes.stale_tracker(volume_id).unwrap_or_default();
         for shard in shards {
+            if tracker.is_condemned(shard) {
+                results.push(ShardVerification::Missing(volume.epoch()));
+                continue;
+            }
             let result = verify_shard(volume.as_ref(), shard)
                 .await
                 .map_err(RequestError::from)?;
@@ -179,6 +169,18 @@ impl ShardService {
         if let Some(maintenance) = self.repair.maintenance() {
             maintenance.mark_suspect(volume, shard);
         }
+    }
+
+    /// Returns a volume that has `shard`, preferring one that has not failed.
+    fn find(&self, shard: ShardId) -> Result<VolumeId, RequestError> {
+        let volumes = self.volumes.all().into_values().map(|local| local.volume);
+        let found = volumes
+            .filter(|volume| volume.contains(shard))
+            .min_by_key(|volume| volume.has_failed());
+        found.map(|volume| volume.id()).ok_or_else(|| {
+            let text = format!("shard {shard} is not on node {}", self.name);
+            RequestError::new(Class::NotFound, ErrorCode::ShardNotFound, text)
+        })
     }
 
     fn volume(&self, volume_id: VolumeId) -> Result<Arc<dyn ShardVolume>, RequestError> {
@@ -201,12 +203,9 @@ impl ShardService {
         }
     }
 
-    /// Records a completed client request, from which repair and rewriting derive their pace.
+    /// Records a completed client request, from which rewriting derives its pace.
     fn record_client_latency(&self, started_at: Duration, size_bytes: usize) {
         let latency = self.env.now().0.saturating_sub(started_at);
-        if let Some(healer) = self.repair.healer() {
-            healer.worker().record_client_latency(latency);
-        }
         if let Some(rewriter) = self.repair.rewriter() {
             rewriter.record_client_request(latency, size_bytes as u64);
         }

@@ -95,6 +95,17 @@ impl StaleCopyTracker {
         self.lock().watched.values().any(Option::is_some)
     }
 
+    /// Returns whether `shard` has been found stale, and will be deleted unless it is written again.
+    pub fn is_condemned(&self, shard: ShardId) -> bool {
+        let state = self.lock();
+        state.watched.get(&shard).is_some_and(Option::is_some) || state.deleting.contains(&shard)
+    }
+
+    /// Ends the watch on a copy that must be kept for now.
+    pub fn unwatch(&self, shard: ShardId) {
+        self.lock().watched.remove(&shard);
+    }
+
     /// Starts to watch `shards` (step 1). Must be called before the linearizable read that
     /// classifies them.
     pub fn watch(&self, shards: &[ShardId]) {

@@ -1,31 +1,26 @@
-//! The volumes of this node: their status, and the fencing of failed volumes through the Raft log.
+//! The volumes of this node and their status.
 //!
 //! # Invariants
 //!
-//! - A volume that has failed, in this run of the process or an earlier one, accepts no writes and
-//!   is fenced in the catalog.
-//! - A heartbeat reports a volume as fenced only if this node has observed a failure. It never
-//!   copies that state from the catalog, because a delayed heartbeat would then fence the volume
-//!   again. Unless it has failed in this run, a volume that the catalog has fenced is reported as
-//!   offline (`VolumeState::Down`), because any other state would take effect as soon as an
-//!   operator unfenced the volume.
+//! - A heartbeat reports a volume as fenced only if this node has found that its files are gone. It
+//!   never copies that state from the catalog, because a delayed heartbeat would then fence the
+//!   volume again. A volume that an operator has fenced is reported as offline
+//!   (`VolumeState::Down`), because any other state would take effect as soon as it was unfenced.
 //! - A volume that was out of service is reported as up only when it accepts writes and has been
 //!   reconciled with the catalog. Reconciliation reports any shard that the catalog records on the
 //!   volume but that is missing.
 //! - The status shown to operators combines the node's observations with the catalog: a fenced
 //!   volume is shown as fenced and without free space, even if its disk is working.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 
 use pacsvault_model::{
-    catalog::{Command, Outcome, Rejection},
-    ids::VolumeId,
+    ids::{Incarnation, VolumeId},
     layout::{Layout, VolumeState},
 };
 use pacsvault_ports::{
     env::SharedEnv,
-    peer::{ErrorCode, Freshness, VolumeStatus, Warning},
-    task,
+    peer::{ErrorCode, VolumeStatus, Warning},
 };
 use pacsvault_volume::ShardVolume;
 use parking_lot::{Mutex, RwLock};
@@ -36,9 +31,6 @@ use crate::{
     stale::StaleCopyTracker,
 };
 
-/// The pause between two attempts to fence a volume.
-const FENCE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-
 /// One volume and the capacity it was formatted with.
 #[derive(Clone)]
 pub struct LocalVolume {
@@ -48,16 +40,11 @@ pub struct LocalVolume {
 
 /// The volumes of this node and their failure state.
 pub struct LocalVolumes {
-    env: SharedEnv,
     replica: Arc<ReplicaSlot>,
     repair: Arc<RepairSlot>,
     volumes: RwLock<BTreeMap<VolumeId, (LocalVolume, Arc<StaleCopyTracker>)>>,
     released: ReleasedShards,
     paths: Mutex<BTreeMap<VolumeId, String>>,
-    /// Volumes for which fencing has been requested, with the reason.
-    fencing: Mutex<BTreeMap<VolumeId, String>>,
-    /// Volumes that failed in an earlier run of the process, with the reason.
-    previously_failed: RwLock<BTreeMap<VolumeId, String>>,
 }
 
 impl LocalVolumes {
@@ -68,10 +55,7 @@ impl LocalVolumes {
         volumes: BTreeMap<VolumeId, LocalVolume>,
     ) -> Self {
         Self {
-            released: ReleasedShards::new(env.clone(), replica.clone()),
-            fencing: Mutex::default(),
-            previously_failed: RwLock::default(),
-            env,
+            released: ReleasedShards::new(env, replica.clone()),
             replica,
             repair,
             volumes: RwLock::new(
@@ -112,6 +96,30 @@ impl LocalVolumes {
     pub(crate) fn get(&self, id: VolumeId) -> Option<LocalVolume> {
         let volumes = self.volumes.read();
         volumes.get(&id).map(|(local, _)| local.clone())
+    }
+
+    /// Returns whether a disk has failed and is no longer mounted at its path, so that it cannot be
+    /// reopened in place. This call can block.
+    pub fn is_detached(&self, id: VolumeId) -> bool {
+        self.get(id).is_some_and(|local| {
+            let disk = local.volume.as_disk().filter(|disk| disk.has_failed());
+            disk.is_some_and(|disk| disk.store().path_mismatch().is_some())
+        })
+    }
+
+    /// Returns whether a volume has failed or is not open.
+    pub(crate) fn has_failed(&self, id: VolumeId) -> bool {
+        self.get(id).is_none_or(|local| local.volume.has_failed())
+    }
+
+    /// Returns the disks that were formatted for a data directory other than `incarnation`.
+    pub(crate) fn inherited(&self, incarnation: Incarnation) -> Vec<VolumeId> {
+        let mut volumes = self.all();
+        volumes.retain(|_, local| {
+            let disk = local.volume.as_disk();
+            disk.is_some_and(|disk| disk.store().identity().incarnation != incarnation)
+        });
+        volumes.into_keys().collect()
     }
 
     pub(crate) fn stale_tracker(&self, id: VolumeId) -> Option<Arc<StaleCopyTracker>> {
@@ -187,33 +195,25 @@ impl LocalVolumes {
         let history = self.released.history();
         status.limits.history_bytes = history.map_or(0, |history| history.size_bytes());
         status.limits.retained_bytes = self.released.retained_bytes(id);
-        let catalog_state = layout.and_then(|layout| catalog_state_of(layout, id));
+        let record = layout.and_then(|layout| layout.volumes.get(&id));
         let is_reconciled = || {
             self.repair
                 .maintenance()
                 .is_some_and(|maintenance| maintenance.is_reconciled(id))
         };
-        let (state, reason) = match (status.state, self.previous_failure(id), catalog_state) {
-            // The volume failed in this run of the process. Only a restart can establish what is on
-            // the disk.
-            (VolumeState::Fenced, _, _) => (status.state, status.reason),
-            (_, Some(reason), Some(VolumeState::Fenced)) => (VolumeState::Down, reason),
-            (_, None, Some(VolumeState::Fenced)) => (
-                VolumeState::Down,
-                "fenced in the catalog, although its storage is working".to_owned(),
-            ),
-            (_, Some(_), Some(VolumeState::Down)) => (
-                VolumeState::Down,
-                "testing whether the volume accepts writes again".to_owned(),
-            ),
-            (_, Some(reason), _) => (VolumeState::Fenced, reason),
-            // The disk is stalled.
-            (VolumeState::Down, None, _) => (status.state, status.reason),
-            (_, None, Some(VolumeState::Down)) if !is_reconciled() => (
+        let (state, reason) = match (status.state, record) {
+            (VolumeState::Fenced | VolumeState::Down, _) => (status.state, status.reason),
+            (_, Some(record))
+                if record.state == VolumeState::Fenced && !record.fenced_automatically =>
+            {
+                let reason = "fenced by an operator, although its storage is working";
+                (VolumeState::Down, reason.to_owned())
+            }
+            (_, Some(record)) if record.state == VolumeState::Down && !is_reconciled() => (
                 VolumeState::Down,
                 "reconciling its shards with the catalog".to_owned(),
             ),
-            (state, None, _) => (state, status.reason),
+            (state, _) => (state, status.reason),
         };
         let scrub = self
             .repair
@@ -228,12 +228,6 @@ impl LocalVolumes {
             scrub,
             ..status
         }
-    }
-
-    /// Allows a volume that failed in an earlier run of the process to accept writes again.
-    pub(crate) fn clear_failure(&self, volume: VolumeId) {
-        self.previously_failed.write().remove(&volume);
-        self.fencing.lock().remove(&volume);
     }
 
     /// Returns warnings for volumes that are fenced, stalled, unmounted, or affected by a system
@@ -269,7 +263,7 @@ impl LocalVolumes {
                  shards remain readable"
             );
             let action = format!(
-                "if the disk is healthy, restart this node and run `pacsvault node volume unfence \
+                "if the disk is healthy, run `pacsvault node volume unfence \
                  {volume}`; otherwise replace the disk, but only after `pacsvault storage repair status` \
                  shows no blocked repairs"
             );
@@ -307,102 +301,19 @@ impl LocalVolumes {
                     "the disk of volume {id} was unmounted or moved while the node was running \
                      ({detail}); the node is still writing to it"
                 );
-                let action = "mount the disk at its original path, then restart this node; if the \
+                let action = "mount the disk at its original path; if the \
                               node starts without the disk, the volume's shards are unavailable";
                 warnings.push(Warning::new(ErrorCode::VolumeUnmounted, message, action));
             }
         }
         warnings
     }
-
-    /// Marks `volume` as having failed in an earlier run of the process. Call this before the node
-    /// serves requests.
-    ///
-    /// The volume rejects writes, and is fenced in the catalog as soon as this node is a member.
-    /// Its shards remain readable.
-    pub fn mark_previously_failed(self: &Arc<Self>, volume: VolumeId, reason: &str) {
-        self.previously_failed
-            .write()
-            .insert(volume, reason.to_owned());
-        self.fence(volume, reason);
-    }
-
-    /// Returns the reason if `volume` failed in an earlier run of the process and has not been
-    /// returned to service.
-    pub(crate) fn previous_failure(&self, volume: VolumeId) -> Option<String> {
-        self.previously_failed.read().get(&volume).cloned()
-    }
-
-    /// Starts a task that fences a failed volume through the Raft log, and retries until the
-    /// outcome is final. Further calls for the same volume start no additional task.
-    pub(crate) fn fence(self: &Arc<Self>, volume: VolumeId, reason: &str) {
-        let is_first_request = {
-            let mut fencing = self.fencing.lock();
-            fencing.insert(volume, reason.to_owned()).is_none()
-        };
-        if !is_first_request {
-            return;
-        }
-        tracing::error!(%volume, reason, "volume failed; fencing it");
-        pacsvault_model::sometimes!("recovery: failed volume fenced through the log");
-        let volumes = self.clone();
-        self.env
-            .spawn(task::background("volume fencing", async move {
-                while !volumes.try_fence(volume).await {
-                    volumes.env.sleep(FENCE_RETRY_INTERVAL).await;
-                }
-            }));
-    }
-
-    /// Makes one attempt to fence the volume. Returns `false` if the attempt must be retried.
-    async fn try_fence(&self, volume: VolumeId) -> bool {
-        let Some(replica) = self.replica.get() else {
-            return false;
-        };
-        if replica.wait(Freshness::Linearizable).await.is_err() {
-            return false;
-        }
-        let state = replica
-            .layout()
-            .and_then(|layout| Some(layout.volumes.get(&volume)?.state));
-        if matches!(state, Some(VolumeState::Fenced | VolumeState::Down)) {
-            // The catalog already treats the volume as unavailable. Fencing it now could undo an
-            // operator's request to unfence it.
-            return true;
-        }
-        let command = Command::SetVolumeState {
-            volume,
-            state: VolumeState::Fenced,
-        };
-        match replica
-            .propose_own(vec![command])
-            .await
-            .map(|outcomes| outcomes.into_iter().next())
-        {
-            // The catalog does not know the volume yet, because this node has not registered it.
-            Ok(Some(Outcome::Rejected(Rejection::ClusterState(_) | Rejection::Unknown(_)))) => {
-                false
-            }
-            Ok(Some(Outcome::Rejected(rejection))) => {
-                tracing::warn!(%volume, reason = %rejection, "request to fence the volume was rejected");
-                true
-            }
-            Ok(_) => true,
-            Err(error) => {
-                tracing::warn!(%volume, error = %error, "cannot fence the volume; retrying");
-                false
-            }
-        }
-    }
-}
-
-fn catalog_state_of(layout: &Layout, volume: VolumeId) -> Option<VolumeState> {
-    layout.volumes.get(&volume).map(|record| record.state)
 }
 
 fn is_fenced(layout: &Layout, volume: VolumeId) -> bool {
     let is_node_removed = layout
         .node_of(volume)
         .is_none_or(|node| node.state == pacsvault_model::layout::NodeState::Removed);
-    !is_node_removed && catalog_state_of(layout, volume) == Some(VolumeState::Fenced)
+    let state = layout.volumes.get(&volume).map(|record| record.state);
+    !is_node_removed && state == Some(VolumeState::Fenced)
 }

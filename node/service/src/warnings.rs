@@ -115,10 +115,8 @@ fn time_ahead_warning(ahead: Duration) -> Warning {
     let ahead = DisplayDuration(u64::try_from(ahead.as_millis()).unwrap_or(u64::MAX));
     let text =
         format!("cluster time is {ahead} ahead of the nodes' clocks and cannot be moved back");
-    let action = "if the cluster is still empty, initialize it again; otherwise set the clocks of \
-                  writing clients to cluster time until real time catches up (see \
-                  docs/operations/nodes.md), because writes from a client that is more than a day \
-                  behind fail with PV-WRITE-EXPIRED";
+    let action = "check the nodes' clocks; if they are right, wait, because cluster time runs at \
+                  half speed until it agrees with them";
     Warning::new(ErrorCode::ClockSkew, text, action)
 }
 
@@ -249,8 +247,7 @@ mod tests {
         });
         assert_eq!(code, ErrorCode::ClockSkew);
         assert!(
-            message.contains("cluster time is 90 days ahead")
-                && action.contains("PV-WRITE-EXPIRED"),
+            message.contains("cluster time is 90 days ahead") && action.contains("half speed"),
             "{message}"
         );
     }

@@ -9,6 +9,7 @@
 //!   [`FileDisk`] or any of its files exists.
 //! - Opening a file writes back and then drops its cached pages. Recovery therefore reads the
 //!   contents of the device, and not pages that a failed sync of an earlier process left in memory.
+//! - On a read-only file system, files are opened for reading, and every write to them fails.
 //! - With direct I/O, sector-aligned writes bypass the page cache and use an aligned buffer. All
 //!   other writes use the page cache. The kernel keeps both kinds of writes coherent with each
 //!   other and with direct reads.
@@ -30,7 +31,7 @@ use pacsvault_runtime::files::FileLock;
 use parking_lot::Mutex;
 use rustix::{
     fs::{Advice, AtFlags, Dir, FallocateFlags, FileType, Mode, OFlags},
-    io::ReadWriteFlags,
+    io::{Errno, ReadWriteFlags},
 };
 
 use crate::{
@@ -89,7 +90,7 @@ struct OpenFile {
 }
 
 /// Returns a function that adds the failed step and the path to an error.
-fn error_context(step: &str, path: &Path) -> impl FnOnce(rustix::io::Errno) -> io::Error {
+fn error_context(step: &str, path: &Path) -> impl FnOnce(Errno) -> io::Error {
     move |error| with_context(format!("{step} {}", path.display()), error.into())
 }
 
@@ -106,6 +107,7 @@ impl FileDisk {
         let dir = OpenDirectory::open(path)?;
         let lock_path = path.join(LOCK_NAME);
         let lock = open_at(dir.directory(), LOCK_NAME, OFlags::CREATE | OFlags::WRONLY)
+            .or_else(|error| open_if_read_only(dir.directory(), LOCK_NAME, error))
             .map_err(error_context("open", &lock_path))?;
         let lock = FileLock::try_acquire(lock).map_err(|error| {
             with_context(
@@ -167,6 +169,15 @@ fn open_at(directory: &File, name: &str, flags: OFlags) -> rustix::io::Result<Fi
     rustix::fs::openat(directory, name, flags | OFlags::CLOEXEC, mode).map(File::from)
 }
 
+/// Opens a file for reading if `error` shows that the file system is read-only.
+fn open_if_read_only(directory: &File, name: &str, error: Errno) -> rustix::io::Result<File> {
+    if error == Errno::ROFS {
+        open_at(directory, name, OFlags::RDONLY)
+    } else {
+        Err(error)
+    }
+}
+
 impl Disk for FileDisk {
     fn create(&self, name: &str, len_bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
         let path = self.path(name);
@@ -175,9 +186,7 @@ impl Disk for FileDisk {
             .map_err(error_context("create", &path))?;
         if len_bytes > 0 {
             match rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, len_bytes) {
-                Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => {
-                    rustix::fs::ftruncate(&file, len_bytes)
-                }
+                Err(Errno::OPNOTSUPP | Errno::NOSYS) => rustix::fs::ftruncate(&file, len_bytes),
                 other => other,
             }
             .map_err(error_context("allocate", &path))?;
@@ -187,9 +196,16 @@ impl Disk for FileDisk {
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let path = self.path(name);
-        let file = open_at(self.shared.dir.directory(), name, OFlags::RDWR)
-            .map_err(error_context("open", &path))?;
-        rustix::fs::fdatasync(&file).map_err(error_context("sync", &path))?;
+        let directory = self.shared.dir.directory();
+        let file = match open_at(directory, name, OFlags::RDWR) {
+            Ok(file) => {
+                rustix::fs::fdatasync(&file).map_err(error_context("sync", &path))?;
+                file
+            }
+            Err(error) => {
+                open_if_read_only(directory, name, error).map_err(error_context("open", &path))?
+            }
+        };
         if let Err(error) = rustix::fs::fadvise(&file, 0, None, Advice::DontNeed) {
             tracing::warn!(path = %path.display(), %error, "cannot drop cached pages");
         }
@@ -271,7 +287,7 @@ impl OpenFile {
                         offset += count as u64;
                         IoSlice::advance_slices(&mut remaining, count);
                     }
-                    Err(rustix::io::Errno::INTR) => {}
+                    Err(Errno::INTR) => {}
                     Err(error) => return Err(error.into()),
                 }
             }
@@ -386,7 +402,7 @@ impl DiskFile for OpenFile {
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         let punch = || rustix::fs::fallocate(&self.file, flags, offset, len_bytes);
         match rustix::io::retry_on_intr(punch) {
-            Ok(()) | Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => Ok(()),
+            Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }

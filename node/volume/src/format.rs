@@ -312,7 +312,7 @@ fn check_header(bytes: &[u8], magic: &[u8; 8], crc_offset: usize) -> Result<(), 
 }
 
 impl Identity {
-    /// Encodes the contents of the identity file.
+    /// Encodes the contents of the identity file, which are two copies, each padded to a sector.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = new_header(
             usize::try_from(SECTOR_BYTES).unwrap_or(4096),
@@ -326,15 +326,20 @@ impl Identity {
         put_field(&mut bytes, 64, name);
         let crc = crc32c(&bytes[..IDENTITY_CRC_OFFSET]);
         put_field(&mut bytes, IDENTITY_CRC_OFFSET, &crc.to_le_bytes());
-        bytes
+        bytes.repeat(2)
     }
 
-    /// Decodes the contents of the identity file.
+    /// Decodes the first intact copy in the contents of the identity file.
     ///
     /// # Errors
     ///
     /// Returns a description of the check that failed.
     pub fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
+        let second = bytes.get(to_usize(SECTOR_BYTES)..).unwrap_or_default();
+        Self::decode_copy(bytes).or_else(|reason| Self::decode_copy(second).map_err(|_| reason))
+    }
+
+    fn decode_copy(bytes: &[u8]) -> Result<Self, &'static str> {
         check_header(bytes, IDENTITY_MAGIC, IDENTITY_CRC_OFFSET)?;
         let reader = FieldReader(bytes);
         let name = bytes

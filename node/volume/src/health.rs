@@ -4,36 +4,35 @@
 //!
 //! - A media error or a failed data sync of a segment *poisons* the volume. The contents of the
 //!   disk are then unknown, and a retry could falsely report success, so the volume rejects every
-//!   write until it is reopened.
+//!   write until it is reopened, which recovers it as after a crash.
 //! - The deletion of a segment or of the identity file by another process also poisons the volume.
-//!   Its open files stay readable until the node stops, so repair can still copy the shards.
+//!   It is then not reopened, because only its open files still allow repair to copy the shards.
 //! - A full disk or a resource shortage fails only the current operation. The `io_error` module
 //!   explains why this is safe.
 
 use std::{
     io,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use pacsvault_model::{ids::VolumeId, shard::ShardId};
-use pacsvault_ports::disk::{Disk, DiskFile};
+use pacsvault_ports::disk::DiskFile;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
-    crash,
     error::Error,
     index::Index,
     io_error::{IoErrorCause, ResourceShortage},
 };
 
-/// The marker file that a poisoned volume tries to leave for its next run.
-pub(crate) const POISON_NAME: &str = "volume.poisoned";
-
 /// The failure state of a volume.
 pub(crate) struct Health {
-    disk: Arc<dyn Disk>,
     volume: VolumeId,
     identity_file: Arc<dyn DiskFile>,
+    has_lost_files: AtomicBool,
     /// The first error that poisoned the volume.
     poison: OnceLock<Arc<str>>,
     /// The resource that the process or the host is known to lack, and the error message that
@@ -42,15 +41,11 @@ pub(crate) struct Health {
 }
 
 impl Health {
-    pub(crate) fn new(
-        disk: Arc<dyn Disk>,
-        volume: VolumeId,
-        identity_file: Arc<dyn DiskFile>,
-    ) -> Self {
+    pub(crate) fn new(volume: VolumeId, identity_file: Arc<dyn DiskFile>) -> Self {
         Self {
-            disk,
             volume,
             identity_file,
+            has_lost_files: AtomicBool::new(false),
             poison: OnceLock::new(),
             shortage: Mutex::default(),
         }
@@ -75,6 +70,7 @@ impl Health {
             file_of(sequence).is_some_and(|file| file.is_destroyed()) && file_of(sequence).is_some()
         };
         if self.identity_file.is_destroyed() || sequences.iter().any(is_deleted) {
+            self.has_lost_files.store(true, Ordering::Relaxed);
             return Err(self.poison_in_memory(
                 "its files were deleted or truncated; keep the node running until repair has finished",
             ));
@@ -86,6 +82,10 @@ impl Health {
     pub(crate) fn check_shard_linked(&self, index: &Index, id: ShardId) -> Result<(), Error> {
         let sequence = index.read().find(id).map(|location| location.sequence());
         self.check_linked(index, sequence.as_slice())
+    }
+
+    pub(crate) fn has_lost_files(&self) -> bool {
+        self.has_lost_files.load(Ordering::Relaxed)
     }
 
     pub(crate) fn is_poisoned(&self) -> bool {
@@ -124,27 +124,13 @@ impl Health {
         }
     }
 
-    /// Poisons the volume and tries to leave a marker for its next run.
+    /// Poisons the volume after an I/O error.
     pub(crate) fn poison(&self, step: &'static str, source: io::Error) -> Error {
         let source = Arc::new(source);
-        tracing::error!(volume = %self.volume, operation = step, error = %source, "volume is now read-only after an I/O error");
+        tracing::error!(volume = %self.volume, operation = step, error = %source, "volume rejects writes after an I/O error, until it has been reopened");
         pacsvault_model::sometimes!("recovery: volume poisoned by a failed write or sync");
-        if self
-            .poison
-            .set(format!("cannot {step}: {source}").into())
-            .is_ok()
-        {
-            // CRASH(volume.poison.1): the marker may be missing after a crash, or creating it may
-            // fail. It only informs the next run, and no guarantee depends on it.
-            crash::point("volume.poison.1");
-            if let Err(error) = self
-                .disk
-                .create(POISON_NAME, 0)
-                .and_then(|_| self.disk.sync_dir())
-            {
-                tracing::warn!(volume = %self.volume, %error, "cannot create the volume failure marker");
-            }
-        }
+        self.poison
+            .get_or_init(|| format!("cannot {step}: {source}").into());
         Error::Write {
             step,
             volume: self.volume,
@@ -152,29 +138,12 @@ impl Health {
         }
     }
 
-    /// Poisons the volume without accessing the disk.
+    /// Poisons the volume for a reason other than an I/O error.
     pub(crate) fn poison_in_memory(&self, reason: &str) -> Error {
         let reason = self.poison.get_or_init(|| reason.into()).clone();
         Error::Poisoned {
             volume: self.volume,
             reason,
-        }
-    }
-
-    /// Removes the marker that an earlier run left.
-    pub(crate) fn clear_poison_marker(&self) -> Result<(), Error> {
-        // CRASH(volume.poison.2): the marker may reappear, which is harmless because it is only
-        // informational.
-        crash::point("volume.poison.2");
-        match self
-            .disk
-            .remove(POISON_NAME)
-            .and_then(|()| self.disk.sync_dir())
-        {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(self.record_error("remove the failure marker", error))
-            }
-            Ok(()) | Err(_) => Ok(()),
         }
     }
 

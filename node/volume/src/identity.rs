@@ -2,18 +2,20 @@
 //!
 //! # Invariants
 //!
-//! The file is written once, under a temporary name, and is renamed only after it has been synced.
-//! A crash therefore leaves either a complete identity file or none.
+//! - The file is written under a temporary name, and is renamed only after it has been synced. A
+//!   crash therefore leaves either a complete identity file or none.
+//! - It has two copies in separate sectors. A damaged copy is rewritten from the other one.
 
 use std::io;
 
 use pacsvault_model::ids::{ClusterId, NodeName};
-use pacsvault_ports::disk::Disk;
+use pacsvault_ports::disk::{Disk, DiskFile};
 
 use crate::{
     crash,
     error::Error,
     format::{IDENTITY_NAME, Identity, SECTOR_BYTES, to_usize},
+    io_error::IoErrorCause,
 };
 
 /// The temporary name of the identity file.
@@ -47,7 +49,7 @@ pub(crate) fn create_identity(disk: &dyn Disk, identity: &Identity) -> Result<()
     // file, so the volume is formatted again.
     crash::point("volume.format.2");
     let file = disk
-        .create(IDENTITY_TEMP_NAME, SECTOR_BYTES)
+        .create(IDENTITY_TEMP_NAME, 2 * SECTOR_BYTES)
         .map_err(Error::open("create the identity file"))?;
     file.write_at(0, &[&identity.encode()])
         .map_err(Error::open("write the identity file"))?;
@@ -78,15 +80,20 @@ pub(crate) fn read_identity(
     let file = disk
         .open(IDENTITY_NAME)
         .map_err(Error::open("open the identity file"))?;
-    let mut bytes = vec![0; to_usize(SECTOR_BYTES)];
-    match file.read_at(0, &mut bytes) {
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+    let bytes = match [0, SECTOR_BYTES].map(|offset| read_sector(&*file, offset)) {
+        [Err(error), Err(_)] if error.kind() == io::ErrorKind::UnexpectedEof => {
             return Err(Error::IdentityCorrupt {
                 reason: "the file is truncated",
             });
         }
-        other => other.map_err(Error::open("read the identity file"))?,
-    }
+        [Err(error), Err(_)] => return Err(Error::open("read the identity file")(error)),
+        [Err(error), _] | [_, Err(error)]
+            if IoErrorCause::classify(&error) != IoErrorCause::Media =>
+        {
+            return Err(Error::open("read the identity file")(error));
+        }
+        copies => copies.into_iter().flatten().collect::<Vec<_>>().concat(),
+    };
     let identity = Identity::decode(&bytes).map_err(|reason| Error::IdentityCorrupt { reason })?;
     if identity.cluster != owner.cluster || identity.node != owner.node {
         let Identity {
@@ -102,4 +109,32 @@ pub(crate) fn read_identity(
         });
     }
     Ok(identity)
+}
+
+/// Rewrites a copy of `identity` that is corrupt or unreadable.
+pub(crate) fn repair_identity(disk: &dyn Disk, identity: &Identity) -> io::Result<()> {
+    let file = disk.open(IDENTITY_NAME)?;
+    let expected = &identity.encode()[..to_usize(SECTOR_BYTES)];
+    for offset in [0, SECTOR_BYTES] {
+        let copy = match read_sector(&*file, offset) {
+            Err(error) if IoErrorCause::classify(&error) != IoErrorCause::Media => {
+                return Err(error);
+            }
+            result => result.unwrap_or_default(),
+        };
+        if copy != expected {
+            // CRASH(volume.identity.1): this copy may stay damaged. The other one is not written,
+            // and the next recovery repeats the repair.
+            crash::point("volume.identity.1");
+            file.write_at(offset, &[expected])?;
+            // A failed data sync is always classified as a media error.
+            file.sync_data().map_err(io::Error::other)?;
+        }
+    }
+    Ok(())
+}
+
+fn read_sector(file: &dyn DiskFile, offset: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; to_usize(SECTOR_BYTES)];
+    file.read_at(offset, &mut bytes).map(|()| bytes)
 }

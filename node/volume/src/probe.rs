@@ -42,6 +42,12 @@ impl ProbeFile {
         }
     }
 
+    /// Writes and syncs a new file, even if the volume is poisoned. Does not use the handle of the
+    /// previous file, which may have been opened before the disk failed.
+    pub(crate) fn test_disk(&self) -> io::Result<()> {
+        Self::new(self.disk.clone(), self.health.clone()).try_write()
+    }
+
     fn try_write(&self) -> io::Result<()> {
         let file = match self.file.get() {
             Some(file) => file,

@@ -17,9 +17,11 @@
 //! - If a shard has two records, the later one is valid, and the earlier one needs a tombstone (see
 //!   `index`).
 //! - Corruption in a segment never prevents the volume from opening. Recovery fails only if the
-//!   identity file is missing, invalid or names another owner, if an operation such as listing,
-//!   opening or syncing files fails, or if a read fails because of a resource shortage. Continuing
-//!   after a shortage could permanently declare an acknowledged record void.
+//!   identity file is missing, invalid or names another owner, if listing or opening files fails,
+//!   or because of a resource shortage. Continuing after a shortage could permanently declare an
+//!   acknowledged record void.
+//! - After a media error in a write or a sync, as on a read-only file system, recovery only reads.
+//!   The volume then opens poisoned, so it serves its shards but acknowledges nothing.
 //! - Recovered records are synced before they can be acknowledged again, because the process may
 //!   have crashed without a power loss, leaving them only in the page cache.
 
@@ -38,9 +40,9 @@ use crate::{
         Identity, Record, RecordBody, SegmentHeader, Tombstone, decode_voids, parse_name,
         segment_name, spare_name,
     },
-    health::POISON_NAME,
-    identity::{IDENTITY_TEMP_NAME, Owner, read_identity},
+    identity::{IDENTITY_TEMP_NAME, Owner, read_identity, repair_identity},
     index::{IndexTable, Segment},
+    io_error::IoErrorCause,
     location::Location,
     options::Options,
     record_cursor::RecordCursor,
@@ -82,8 +84,6 @@ pub struct RecoveryReport {
     /// The number of segments that have no valid header or are partly unreadable. They are kept,
     /// but never appended to or reused.
     pub damaged_segments: u64,
-    /// Whether an earlier run was poisoned and its marker has not been removed.
-    pub was_poisoned: bool,
 }
 
 /// The state from which a store continues after recovery.
@@ -92,8 +92,8 @@ pub(crate) struct RecoveredVolume {
     pub(crate) capacity: Capacity,
     pub(crate) table: IndexTable,
     pub(crate) writer: WriterState,
-    /// The error that prevented recovery from saving a checkpoint, if any.
-    pub(crate) checkpoint_error: Option<io::Error>,
+    /// The first modification that failed, if any.
+    pub(crate) write_error: Option<(&'static str, io::Error)>,
     pub(crate) report: RecoveryReport,
 }
 
@@ -117,8 +117,8 @@ struct LogScan {
     /// Finished segments whose checkpoints have not been saved yet, because they may still have
     /// unconfirmed records.
     finished_segments: VecDeque<u64>,
-    /// The first error from saving a checkpoint. Recovery saves no further checkpoints after it.
-    checkpoint_error: Option<io::Error>,
+    /// The first step that failed to modify the disk. Recovery modifies nothing after it.
+    write_error: Option<(&'static str, io::Error)>,
     report: RecoveryReport,
 }
 
@@ -138,16 +138,20 @@ pub(crate) fn recover(
         .list_files()
         .map_err(Error::open("list the directory"))?;
     let identity = read_identity(disk, &names, owner)?;
-    let mut scan = LogScan::new(
-        identity.clone(),
-        names.iter().any(|name| name == POISON_NAME),
-    );
-    remove_leftover_files(disk, &names)?;
-    // CRASH(volume.open.1): unsynced directory changes may or may not survive, but no acknowledged
-    // record depends on them. After this sync, the names that recovery sees are durable.
-    crash::point("volume.open.1");
-    disk.sync_dir()
-        .map_err(Error::open("sync the volume directory"))?;
+    let mut scan = LogScan::new(identity.clone());
+    scan.modify("repair the identity file", || {
+        repair_identity(disk, &identity)
+    })?;
+    scan.modify("remove an incomplete file", || {
+        remove_leftover_files(disk, &names)
+    })?;
+    scan.modify("sync the volume directory", || {
+        // CRASH(volume.open.1): unsynced directory changes may or may not survive, but no
+        // acknowledged record depends on them. After this sync, the names that recovery sees are
+        // durable.
+        crash::point("volume.open.1");
+        disk.sync_dir()
+    })?;
 
     let mut sequences: Vec<u64> = names
         .iter()
@@ -165,14 +169,15 @@ pub(crate) fn recover(
             .segments
             .insert(sequence, Segment::new(file, len));
     }
-    // CRASH(volume.open.2): the newest records may exist only in the page cache and be lost.
-    // Records that are read after this sync are durable, so they can be acknowledged.
-    crash::point("volume.open.2");
     if let Some((_, newest)) = scan.table.segments.last_key_value() {
-        newest
-            .file
-            .sync_data()
-            .map_err(Error::open("sync the newest segment"))?;
+        let file = newest.file.clone();
+        scan.modify("sync the newest segment", || {
+            // CRASH(volume.open.2): the newest records may exist only in the page cache and be
+            // lost. Records that are read after this sync are durable, so they can be acknowledged.
+            crash::point("volume.open.2");
+            // A failed data sync is always classified as a media error.
+            file.sync_data().map_err(io::Error::other)
+        })?;
     }
     let mut tail = None;
     for &sequence in &sequences {
@@ -194,7 +199,7 @@ pub(crate) fn recover(
 }
 
 /// Removes temporary files, and checkpoints whose segments no longer exist.
-fn remove_leftover_files(disk: &dyn Disk, names: &[String]) -> Result<(), Error> {
+fn remove_leftover_files(disk: &dyn Disk, names: &[String]) -> io::Result<()> {
     for name in names {
         let is_spare_or_checkpoint = |final_name: &str| {
             parse_name(final_name, "spare-")
@@ -213,8 +218,7 @@ fn remove_leftover_files(disk: &dyn Disk, names: &[String]) -> Result<(), Error>
         {
             // CRASH(volume.open.3): the file may reappear. The next recovery removes it again.
             crash::point("volume.open.3");
-            disk.remove(name)
-                .map_err(Error::open("remove an incomplete file"))?;
+            disk.remove(name)?;
         }
     }
     Ok(())
@@ -241,10 +245,7 @@ fn open_spares(disk: &dyn Disk, names: &[String]) -> Result<Vec<Spare>, Error> {
 }
 
 impl LogScan {
-    fn new(identity: Identity, was_poisoned: bool) -> Self {
-        if was_poisoned {
-            pacsvault_model::sometimes!("recovery: poisoned volume reopened");
-        }
+    fn new(identity: Identity) -> Self {
         let report = RecoveryReport {
             identity: identity.clone(),
             shards: 0,
@@ -255,7 +256,6 @@ impl LogScan {
             void_records: 0,
             corrupt_ranges: 0,
             damaged_segments: 0,
-            was_poisoned,
         };
         Self {
             identity,
@@ -265,9 +265,26 @@ impl LogScan {
             confirmed_batch: 0,
             newest_batch: 0,
             finished_segments: VecDeque::new(),
-            checkpoint_error: None,
+            write_error: None,
             report,
         }
+    }
+
+    /// Runs a step that writes to the disk, unless an earlier one has failed.
+    fn modify(
+        &mut self,
+        step: &'static str,
+        change: impl FnOnce() -> io::Result<()>,
+    ) -> Result<(), Error> {
+        if self.write_error.is_none()
+            && let Err(error) = change()
+        {
+            if IoErrorCause::classify(&error) != IoErrorCause::Media {
+                return Err(Error::open(step)(error));
+            }
+            self.write_error = Some((step, error));
+        }
+        Ok(())
     }
 
     fn volume(&self) -> VolumeId {
@@ -426,9 +443,10 @@ impl LogScan {
             .pop_front_if(|sequence| *sequence < first_unconfirmed_segment)
         {
             if let Some(checkpoint) = self.table.take_checkpoint(sequence)
-                && self.checkpoint_error.is_none()
+                && self.write_error.is_none()
+                && let Err(error) = checkpoint.save(disk, &self.identity)
             {
-                self.checkpoint_error = checkpoint.save(disk, &self.identity).err();
+                self.write_error = Some(("save a segment checkpoint", error));
             }
         }
     }
@@ -595,7 +613,7 @@ impl LogScan {
             capacity,
             table: self.table,
             writer,
-            checkpoint_error: self.checkpoint_error,
+            write_error: self.write_error,
             report: self.report,
         })
     }

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use pacsvault_model::{
     ids::{LogIndex, VolumeId, WriteId},
+    layout::VolumeState,
     shard::{DurableShard, ShardHeader, ShardId},
 };
 use pacsvault_ports::{
@@ -104,6 +105,11 @@ pub trait ShardVolume: Send + Sync + 'static {
 
     /// Returns the state and the space usage, without performing I/O.
     fn status(&self) -> VolumeStatus;
+
+    /// Returns whether the volume rejects writes because of an I/O error or a loss of its storage.
+    fn has_failed(&self) -> bool {
+        self.status().state == VolumeState::Fenced
+    }
 
     /// Returns the free space beyond the reserve that client writes must leave.
     fn client_free_bytes(&self) -> u64;
@@ -208,6 +214,10 @@ impl ShardVolume for Volume {
 
     fn status(&self) -> VolumeStatus {
         Self::status(self)
+    }
+
+    fn has_failed(&self) -> bool {
+        self.store().is_poisoned()
     }
 
     fn client_free_bytes(&self) -> u64 {

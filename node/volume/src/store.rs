@@ -53,6 +53,7 @@ use crate::{
 pub struct Store {
     disk: Arc<dyn Disk>,
     identity: Identity,
+    options: Options,
     health: Arc<Health>,
     capacity: Arc<Capacity>,
     index: Arc<Index>,
@@ -94,7 +95,7 @@ impl Store {
             capacity,
             table,
             writer: writer_state,
-            checkpoint_error,
+            write_error,
             report,
         } = recover(&*disk, owner, &options)?;
         let volume = identity.volume;
@@ -107,7 +108,7 @@ impl Store {
         let identity_file = disk
             .open(IDENTITY_NAME)
             .map_err(Error::open("open the identity file"))?;
-        let health = Arc::new(Health::new(disk.clone(), volume, identity_file));
+        let health = Arc::new(Health::new(volume, identity_file));
         let capacity = Arc::new(capacity);
         let index = Arc::new(Index::new(table));
         let reader = Arc::new(ShardReader::new(volume, options.run_id, index.clone()));
@@ -173,9 +174,9 @@ impl Store {
         let state_files = StateFiles::new(disk.clone(), volume, health.clone(), replace_lock);
         let probe_file = ProbeFile::new(disk.clone(), health.clone());
 
-        if let Some(error) = checkpoint_error {
+        if let Some((step, error)) = write_error {
             // The volume remains readable even if this error poisons it.
-            let _ = health.record_error("save a segment checkpoint", error);
+            let _ = health.record_error(step, error);
         }
         if health.check_poison().is_ok() {
             let writer_state = log.lock_writer()?;
@@ -184,6 +185,7 @@ impl Store {
         let store = Self {
             disk,
             identity,
+            options,
             health,
             capacity,
             index,
@@ -201,6 +203,35 @@ impl Store {
         Ok((store, report))
     }
 
+    /// Recovers a poisoned volume as after a crash, and returns the store that replaces this one.
+    /// Only reads may be running on this store.
+    ///
+    /// # Errors
+    /// Fails while the disk rejects writes, and if files of the volume have been deleted. This store
+    /// then continues to serve reads.
+    pub(crate) fn reopen(&self, run_id: u64) -> Result<Self, Error> {
+        self.check_all_linked()?;
+        // Recovery is expensive, and it would take a read error for damage.
+        let tested = self.probe_file.test_disk();
+        tested.map_err(Error::open("write the probe file"))?;
+        let owner = Owner {
+            cluster: self.identity.cluster,
+            node: self.identity.node.clone(),
+        };
+        let options = Options {
+            run_id,
+            ..self.options.clone()
+        };
+        let (store, _) = Self::open(self.disk.clone(), &owner, options)?;
+        store.probe();
+        store.health.check_poison()?;
+        Ok(store)
+    }
+
+    pub(crate) fn is_poisoned(&self) -> bool {
+        self.health.is_poisoned()
+    }
+
     /// Returns the contents of the identity file.
     pub fn identity(&self) -> &Identity {
         &self.identity
@@ -215,7 +246,10 @@ impl Store {
     pub fn status(&self) -> VolumeStatus {
         let free_bytes = self.capacity.free_bytes();
         let (state, reason) = match self.health.poison_reason() {
-            Some(reason) => (VolumeState::Fenced, reason.to_string()),
+            Some(reason) if self.health.has_lost_files() => {
+                (VolumeState::Fenced, reason.to_owned())
+            }
+            Some(reason) => (VolumeState::Down, reason.to_owned()),
             None if self.capacity.is_nearly_full(free_bytes) => {
                 (VolumeState::ReadOnly, "nearly full".to_owned())
             }
@@ -257,33 +291,14 @@ impl Store {
     /// Checks that the files of the volume still exist and that its disk accepts writes. A failure
     /// poisons the volume.
     pub(crate) fn probe(&self) {
-        let sequences: Vec<u64> = self.index.read().segments.keys().copied().collect();
-        if self.health.check_linked(&self.index, &sequences).is_ok() {
+        if self.check_all_linked().is_ok() {
             self.probe_file.write();
         }
     }
 
-    /// Tests whether a volume that was poisoned in an earlier run accepts writes again, and if so
-    /// removes the marker file that records the poisoning.
-    ///
-    /// # Errors
-    /// [`Error::Write`] and [`Error::Poisoned`] mean that the volume is still failing. Other errors
-    /// are temporary.
-    pub fn probe_writes(&self) -> Result<(), Error> {
-        self.save_state_file(
-            "trial",
-            b"written to find out whether this volume takes writes",
-        )?;
-        self.refresh_free_space()?;
-        self.clear_poison_marker()
-    }
-
-    /// Removes the marker file that was written when the volume was poisoned in an earlier run.
-    ///
-    /// # Errors
-    /// Returns [`Error::Write`] after a media error.
-    pub fn clear_poison_marker(&self) -> Result<(), Error> {
-        self.health.clear_poison_marker()
+    fn check_all_linked(&self) -> Result<(), Error> {
+        let sequences: Vec<u64> = self.index.read().segments.keys().copied().collect();
+        self.health.check_linked(&self.index, &sequences)
     }
 
     /// Returns up to `limit` shard IDs that follow `after`, in order.
@@ -510,6 +525,7 @@ impl Store {
     /// # Errors
     /// Fails like [`Store::compact_step`].
     pub fn sweep_step(&self, sweep: &mut Sweep) -> Result<SweepStep, Error> {
+        sweep.bind(self.options.run_id);
         self.sweeper.step(sweep, &self.compactor)
     }
 

@@ -55,6 +55,8 @@ pub type ErasedFilter = Box<dyn Fn(&ShardHeader) -> bool + Send>;
 pub struct Sweep {
     is_erased: ErasedFilter,
     phase: Phase,
+    /// The run of the volume to which `phase` refers.
+    run_id: Option<u64>,
 }
 
 impl Sweep {
@@ -63,6 +65,14 @@ impl Sweep {
         Self {
             is_erased,
             phase: Phase::Start,
+            run_id: None,
+        }
+    }
+
+    /// Starts again if the volume has been reopened since the last step.
+    pub(crate) fn bind(&mut self, run_id: u64) {
+        if self.run_id.replace(run_id) != Some(run_id) {
+            self.phase = Phase::Start;
         }
     }
 }

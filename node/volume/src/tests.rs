@@ -261,7 +261,9 @@ fn existing_volume_is_not_formatted_again() {
 fn corrupt_identity_file_is_rejected() {
     let disk = formatted_disk();
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());
-    disk.flip_bit("volume.id", 20, 1);
+    for copy_offset in [0, 4096] {
+        disk.flip_bit("volume.id", copy_offset + 20, 1);
+    }
     assert!(matches!(
         Store::open(shared, &owner(), options(1)),
         Err(Error::IdentityCorrupt { .. })

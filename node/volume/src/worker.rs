@@ -14,6 +14,7 @@
 //! - While the disk is stalled, the volume reports itself as down and new operations fail
 //!   immediately. Reads are still attempted briefly, because a frozen file system serves them.
 //!   Operations that started before the stall was detected complete when the disk recovers.
+//! - A poisoned store is replaced only after every job that may write to it has ended.
 //!
 //! This module does not depend on a particular async runtime. Jobs run through
 //! [`pacsvault_ports::env::Env::run_blocking`], which the simulator executes inline.
@@ -35,7 +36,7 @@ use pacsvault_ports::{
     stall::StallDetector,
     task,
 };
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::Semaphore;
 
 use crate::{
@@ -108,7 +109,10 @@ impl VolumeMetrics {
 }
 
 struct Shared {
-    store: Arc<Store>,
+    id: VolumeId,
+    store: RwLock<Arc<Store>>,
+    /// Shared by the jobs that may write to the store.
+    jobs: RwLock<()>,
     env: SharedEnv,
     queue: Mutex<Queue>,
     repair_reads: Arc<Semaphore>,
@@ -145,22 +149,29 @@ impl Shared {
 
     fn ensure_responsive(&self) -> Result<(), Error> {
         match self.stall.stalled_for() {
-            Some(_) => Err(Error::Stalled {
-                volume: self.store.volume(),
-            }),
+            Some(_) => Err(Error::Stalled { volume: self.id }),
             None => Ok(()),
         }
     }
 
+    fn store(&self) -> Arc<Store> {
+        self.store.read().clone()
+    }
+
+    /// Runs blocking `work` that may write to the store.
+    fn modify<T>(&self, work: impl FnOnce(&Store) -> T) -> T {
+        let _job = self.jobs.read();
+        work(&self.store())
+    }
+
     /// Runs `work` on a blocking thread, even if the disk is stalled.
     async fn run<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&Store) -> Result<T, Error> + Send + 'static,
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        let store = self.store.clone();
-        let volume = store.volume();
-        let result = blocking(&*self.env, move || work(&store)).await;
-        result.unwrap_or(Err(Error::Closed { volume }))
+        let shared = self.clone();
+        let result = blocking(&*self.env, move || work(&shared)).await;
+        result.unwrap_or(Err(Error::Closed { volume: self.id }))
     }
 }
 
@@ -171,7 +182,9 @@ impl Volume {
         let repair_reads = Arc::new(Semaphore::new(REPAIR_READS_MAX));
         Self {
             shared: Arc::new(Shared {
-                store: Arc::new(store),
+                id: store.volume(),
+                store: RwLock::new(Arc::new(store)),
+                jobs: RwLock::default(),
                 env,
                 queue: Mutex::default(),
                 repair_reads,
@@ -182,14 +195,14 @@ impl Volume {
         }
     }
 
-    /// Returns the underlying store, for callers that may block.
-    pub fn store(&self) -> &Arc<Store> {
-        &self.shared.store
+    /// Returns the underlying store, for callers that only read. [`Volume::reopen`] replaces it.
+    pub fn store(&self) -> Arc<Store> {
+        self.shared.store()
     }
 
     /// Returns the ID of the volume.
     pub fn id(&self) -> VolumeId {
-        self.shared.store.volume()
+        self.shared.id
     }
 
     /// Durably writes a shard. The call is idempotent, and dropping the future does not cancel it.
@@ -265,16 +278,18 @@ impl Volume {
                 let permit = permits.clone().acquire_owned().await.ok();
                 started_at = shared.env.now();
                 let operation = shared.stall.begin();
-                let read = move |store: &Store| {
+                let read = move |shared: &Shared| {
                     let _permit = permit;
                     let _operation = operation;
-                    store.read_for(purpose, id, offset_bytes, len_bytes)
+                    shared
+                        .store()
+                        .read_for(purpose, id, offset_bytes, len_bytes)
                 };
                 shared.run(read).await
             };
             let read_shard = async {
                 let cached = is_for_client
-                    .then(|| shared.store.read_cached(id, offset_bytes, len_bytes))
+                    .then(|| shared.store().read_cached(id, offset_bytes, len_bytes))
                     .flatten();
                 match cached {
                     Some(read) => Ok(read),
@@ -365,10 +380,27 @@ impl Volume {
         self.run_blocking(move |store| store.save_state_file(name, &bytes))
     }
 
-    /// Tests whether a volume that was poisoned in an earlier run accepts writes again. See
-    /// [`Store::probe_writes`].
-    pub fn probe_writes(&self) -> BoxFuture<'static, Result<(), Error>> {
-        self.run_blocking(Store::probe_writes)
+    /// Returns a poisoned volume to service by recovering it as after a crash. Reads continue in the
+    /// meantime. Calls must not overlap.
+    ///
+    /// # Errors
+    ///
+    /// Fails while the disk is stalled or rejects writes, and if files of the volume have been
+    /// deleted.
+    pub async fn reopen(&self) -> Result<(), Error> {
+        self.shared.ensure_responsive()?;
+        let run_id = self.shared.env.random();
+        let reopen = move |shared: &Shared| {
+            let old = shared.store();
+            if old.is_poisoned() {
+                // Later jobs find the store poisoned before they write.
+                drop(shared.jobs.write());
+                let new = old.reopen(run_id)?;
+                *shared.store.write() = Arc::new(new);
+            }
+            Ok(())
+        };
+        self.shared.run(reopen).await
     }
 
     /// Updates the free space that [`Volume::status`] reports. See [`Store::refresh_free_space`].
@@ -388,7 +420,7 @@ impl Volume {
 
     /// Returns the state and the space usage of the volume, without performing I/O.
     pub fn status(&self) -> VolumeStatus {
-        let mut status = self.shared.store.status();
+        let mut status = self.store().status();
         if status.state != VolumeState::Fenced && self.stalled_for().is_some() {
             status.state = VolumeState::Down;
             status.reason = "I/O on its disk has stalled".to_owned();
@@ -413,8 +445,8 @@ impl Volume {
             let may_write = may_write();
             Some(Box::pin(async move {
                 if may_write {
-                    let store = shared.store.clone();
-                    blocking(&*shared.env, move || store.probe()).await;
+                    let env = shared.env.clone();
+                    blocking(&*env, move || shared.modify(Store::probe)).await;
                 }
             }))
         };
@@ -424,7 +456,7 @@ impl Volume {
 
     /// See [`Store::client_free_bytes`].
     pub fn client_free_bytes(&self) -> u64 {
-        self.shared.store.client_free_bytes()
+        self.store().client_free_bytes()
     }
 
     /// Runs `work` on a blocking thread, unless the disk is stalled.
@@ -435,7 +467,7 @@ impl Volume {
         let shared = self.shared.clone();
         Box::pin(async move {
             shared.ensure_responsive()?;
-            shared.run(work).await
+            shared.run(|shared| shared.modify(work)).await
         })
     }
 
@@ -515,7 +547,7 @@ fn drain_queue(mut slot: JobSlot) {
             .map(|write| (write.op, write.reply))
             .unzip();
         let operation = shared.stall.begin();
-        let results = shared.store.commit(ops);
+        let results = shared.modify(|store| store.commit(ops));
         drop(operation);
         metrics
             .write_duration
@@ -525,10 +557,10 @@ fn drain_queue(mut slot: JobSlot) {
             // finds the shard.
             let _ = reply.send(result);
         }
-        if shared.store.wants_spare() {
+        if shared.store().wants_spare() {
             spawn_background_job(shared, "prepare a segment", Store::prepare_spare);
         }
-        if shared.store.wants_checkpoint() {
+        if shared.store().wants_checkpoint() {
             spawn_background_job(shared, "save a segment checkpoint", Store::save_checkpoints);
         }
     }
@@ -536,17 +568,18 @@ fn drain_queue(mut slot: JobSlot) {
 
 /// Runs `work` in a separate job, concurrently with writes.
 fn spawn_background_job(
-    shared: &Shared,
+    shared: &Arc<Shared>,
     step: &'static str,
     work: fn(&Store) -> Result<(), Error>,
 ) {
-    let store = shared.store.clone();
-    shared.env.run_blocking(Box::new(move || {
+    let env = &shared.env;
+    let shared = shared.clone();
+    env.run_blocking(Box::new(move || {
         // `Health` logs a resource shortage once, when it first occurs.
-        if let Err(error) = work(&store)
+        if let Err(error) = shared.modify(work)
             && !matches!(error, Error::ResourceExhausted { .. })
         {
-            tracing::warn!(volume = %store.volume(), operation = step, %error, "background task on a volume failed");
+            tracing::warn!(volume = %shared.id, operation = step, %error, "background task on a volume failed");
         }
     }));
 }

@@ -625,13 +625,14 @@ impl Env for SkewedEnv {
     }
 }
 
-/// Writes through a coordinator whose clock is offset by `hours`.
+/// Writes through a coordinator whose clock is offset by `hours`. If the first attempt fails, returns
+/// its error after a second one has succeeded.
 fn put_with_clock_skew(
     cluster: &TestCluster,
     hours: i64,
     key: &ObjectKey,
     content: &'static [u8],
-) -> anyhow::Result<Result<(), RequestError>> {
+) -> anyhow::Result<Option<RequestError>> {
     let credentials = load_credentials(&cluster.processes.pki_dir(), "gateway-demo")?;
     let signer = Arc::new(CertificateSigner::new(&credentials)?);
     let principal = credentials.identity().principal().context("a gateway")?;
@@ -656,25 +657,28 @@ fn put_with_clock_skew(
         wall_now(),
     )?;
     let coordinator = Coordinator::new(options, env, Arc::new(TonicPeer::new(credentials)), signer);
-    let put = coordinator.put(
-        PutHeader::new(key.clone(), "text/plain"),
-        Bytes::from_static(content),
-    );
-    Ok(cluster
-        .runtime
-        .block_on(put)
-        .map(|stored| assert_eq!(stored.receipt.digest, Digest::of(content))))
+    let put = || {
+        let header = PutHeader::new(key.clone(), "text/plain");
+        let put = coordinator.put(header, Bytes::from_static(content));
+        let stored = cluster.runtime.block_on(put);
+        stored.map(|stored| assert_eq!(stored.receipt.digest, Digest::of(content)))
+    };
+    let Err(error) = put() else {
+        return Ok(None);
+    };
+    put()?;
+    Ok(Some(error))
 }
 
 #[test]
-fn skewed_writer_is_accepted_only_within_write_window() -> anyhow::Result<()> {
+fn writer_outside_the_write_window_adopts_cluster_time() -> anyhow::Result<()> {
     start_scenario()?.run(|scenario| {
         let cluster = &scenario.cluster;
         write_baseline(scenario, 0, 4)?;
         for (number, hours) in [-23, -3, 3, 23].into_iter().enumerate() {
             let key = unrecorded_key(&format!("1.2.826.0.9.68.{number}"));
-            put_with_clock_skew(cluster, hours, &key, b"by a wrong clock")?
-                .with_context(|| format!("a clock wrong by {hours} h was rejected"))?;
+            let error = put_with_clock_skew(cluster, hours, &key, b"by a wrong clock")?;
+            anyhow::ensure!(error.is_none(), "{hours} h: {error:?}");
             let committed = cluster
                 .runtime
                 .block_on(scenario.clients[0].lookup(&key, None))?;
@@ -683,17 +687,16 @@ fn skewed_writer_is_accepted_only_within_write_window() -> anyhow::Result<()> {
         // A write ID contains the time of the writer's clock, and the write must commit within a
         // limited period after that time (the write window). If the clock is behind by more than
         // the window, the shards could be garbage collected before the commit. If it is far ahead,
-        // the shards of a failed write would not be collected on time. In both cases the write must
-        // fail with a message that mentions the clock.
+        // the shards of a failed write would not be collected on time. In both cases the first
+        // attempt must fail with a message that mentions the clock.
         for (hours, key) in [
-            (-25, test_key("1.2.826.0.9.69.1")),
-            (30, test_key("1.2.826.0.9.69.2")),
+            (-25, unrecorded_key("1.2.826.0.9.69.1")),
+            (30, unrecorded_key("1.2.826.0.9.69.2")),
         ] {
-            let error = put_with_clock_skew(cluster, hours, &key, b"too late")?.err();
+            let error = put_with_clock_skew(cluster, hours, &key, b"too late")?;
             let error = error.with_context(|| format!("a clock wrong by {hours} h was served"))?;
-            anyhow::ensure!(error.class == Class::Reject, "{error:?}");
+            anyhow::ensure!(error.class == Class::Retry, "{error:?}");
             ensure_contains(&error.message, &["retry the write", "writer's clock"])?;
-            ensure_absent(scenario, &key)?;
         }
         scenario.check_all()
     })

@@ -72,6 +72,7 @@ fn dicom_services_stay_correct_after_site_loss_and_gateway_crash() -> anyhow::Re
         run_case("site_offline")?;
         gateway.kill()?;
         gateway.spawn()?;
+        cluster.processes.start(|node| node.site == "c")?;
         run_case("gateway_restarted")?;
         gateway.signal("TERM")?;
         ensure!(

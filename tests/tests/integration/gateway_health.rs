@@ -82,7 +82,7 @@ impl TestedGateway {
         })
     }
 
-    /// Checks that `requests` fail within 10 seconds with `cause`, or succeed if it is `none`.
+    /// Checks that `requests` fail in time with `cause`, or succeed if it is `none`.
     fn check_requests(&self, requests: &str, cause: &str) -> anyhow::Result<()> {
         let mut command = Command::new(python()?);
         command
@@ -208,7 +208,7 @@ fn start_with_isolation_period(max_duration: &str) -> anyhow::Result<TestCluster
 
 #[test]
 fn isolated_gateway_is_ready_until_the_period_ends() -> anyhow::Result<()> {
-    start_with_isolation_period("\"25s\"")?.run(|cluster| {
+    start_with_isolation_period("\"45s\"")?.run(|cluster| {
         let gateway = TestedGateway::start(cluster, "pki/keyring.toml")?;
         gateway.check_requests("c_store", "none")?;
         cluster.processes.signal("STOP", |node| node.site != "a")?;

@@ -152,27 +152,6 @@ fn volumes_recover_from_descriptor_exhaustion_and_fencing() -> anyhow::Result<()
                     .all(|entry| entry.free_bytes == 0))
             })?;
         scenario.check_reads()?;
-        // Simulate a real write failure on one volume by creating `volume.poisoned`, the file with
-        // which a volume records a failed write. Then restart the node, as an operator would.
-        let failed_node = scenario.cluster.processes.nodes[0].name.clone();
-        scenario
-            .cluster
-            .processes
-            .kill(|node| node.name == failed_node)?;
-        fs::write(
-            scenario
-                .cluster
-                .node(&failed_node)
-                .config_path
-                .with_file_name("volume")
-                .join("volume.poisoned"),
-            b"",
-        )?;
-        scenario
-            .cluster
-            .processes
-            .start(|node| node.name == failed_node)?;
-        scenario.cluster.wait_until_ready(TIMEOUT)?;
         for &volume in &volumes {
             scenario
                 .cluster

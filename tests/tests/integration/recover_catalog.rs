@@ -223,6 +223,25 @@ fn lost_catalog_is_rebuilt_from_volumes() -> anyhow::Result<()> {
             let grant = ["access", "grant", subject, "reader", "curator"];
             output(cluster.processes.admin().args(grant))?;
         }
+        // Any content after the first may have been refused, so an operator must choose.
+        let download = format!("study get {imported_study} --out withheld");
+        ensure!(run_client(cluster, &download).is_err());
+        let rewind = |arguments: &[&str]| {
+            json_rows(
+                cluster
+                    .processes
+                    .admin()
+                    .args(["cluster", "rewind"])
+                    .args(arguments),
+            )
+        };
+        let grant = "access grant operator/admin curator --all-tenants --unattended";
+        output(cluster.processes.admin().args(grant.split(' ')))?;
+        let items = rewind(&["list"])?;
+        ensure!(items.len() == 3, "{items:#?}");
+        for item in items {
+            rewind(&["replay", &item["item"].to_string(), "--yes"])?;
+        }
         let after = visible_metadata(cluster, &packed_study)?;
         ensure!(before == after, "before: {before:#?}\nafter: {after:#?}");
         cluster.wait_until_ready(WAIT_TIMEOUT)?;

@@ -150,6 +150,7 @@ fn get_first_shard(commit: &CommitRecord) -> GetShard {
         offset_bytes: 0,
         len_bytes: 1 << 20,
         background: false,
+        relay: false,
     }
 }
 

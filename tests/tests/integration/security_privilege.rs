@@ -334,6 +334,7 @@ fn ensure_revoked(cluster: &TestCluster, attacker: &Attacker) -> anyhow::Result<
         offset_bytes: 0,
         len_bytes: 1,
         background: false,
+        relay: false,
     };
     for request in [
         Request::Status,

@@ -1,4 +1,4 @@
-"""Sends concurrent requests to a gateway, and checks that all succeed or that all fail quickly with the right cause.
+"""Sends concurrent requests to a gateway, and checks that all succeed or that all fail in time with the right cause.
 
 usage: gateway_requests.py GATEWAY_TOML ACCESS_KEY_JSON CAUSE REQUEST...
 
@@ -29,6 +29,8 @@ STUDIES = f"http://{CONFIG['web']['listen']}/dicom-web/studies"
 HTTP = httpx.Client(timeout=60)
 OUT_OF_RESOURCES = 0xA700
 FAILURE_SECONDS_MAX = 10
+# A store is held for up to 25 seconds, and must be answered before a modality gives up.
+HELD_SECONDS_MAX = 30
 
 
 def image():
@@ -92,7 +94,7 @@ def check(name):
         assert error is None, result
     else:
         assert error is not None and re.search(CAUSE, error, re.IGNORECASE), f"{result}; expected the cause {CAUSE}"
-        assert seconds < FAILURE_SECONDS_MAX, result
+        assert seconds < (HELD_SECONDS_MAX if name in ("c_store", "stow") else FAILURE_SECONDS_MAX), result
 
 
 with ThreadPoolExecutor(len(REQUESTS)) as executor:

@@ -56,6 +56,7 @@ ROUND_TRIP_MS = 10
 RESUME_LIMIT_S = 10
 FAILURE_LIMIT_S = 2
 REJECTION_LIMIT_S = 5
+HOLD_S = 25
 REQUEST_TIMEOUT_S = 30
 RECOVERY_TIMEOUT_S = 90
 LOAD_INTERVAL_S = 0.25 if os.environ.get("PACSVAULT_FULL") else 0.5
@@ -290,7 +291,7 @@ class Scenario:
         self.moved = []
         self.committed_by_transaction = {}
         self.unready_responses = []
-        self.pool = cleanup.enter_context(ThreadPoolExecutor(max_workers=8))
+        self.pool = cleanup.enter_context(ThreadPoolExecutor(max_workers=12))
         self.load_stopped = threading.Event()
         cleanup.callback(self.load_stopped.set)
 
@@ -353,8 +354,9 @@ class Scenario:
             self.check(self.dimse_finds, study)
             self.check(self.dimse_retrieves, study)
         self.check(self.uncached_study_fails_immediately)
-        self.check(self.writes_fail_promptly_with_temporary_status)
-        self.check(self.storage_commitment_is_rejected)
+        commitment = self.pool.submit(self.check, self.storage_commitment_is_rejected)
+        self.check(self.writes_fail_in_time_with_temporary_status)
+        commitment.result()
         self.check(self.health_reports_isolation)
         self.check(self.gateway_stayed_ready)
 
@@ -511,15 +513,20 @@ class Scenario:
         elapsed_s = time.monotonic() - started_at
         assert elapsed_s <= FAILURE_LIMIT_S, f"the requests failed only after {elapsed_s:.1f} s"
 
-    def writes_fail_promptly_with_temporary_status(self):
+    def writes_fail_in_time_with_temporary_status(self):
         # The gateway needs only one node of the site to detect the isolation, and gRPC uses a particular one.
         wait_until("the isolation of the node", lambda: metric(self.nodes[:1], "pacsvault_isolated") == 1, RESUME_LIMIT_S)
-        for send, temporary_status, _ in self.senders.entry_points():
+
+        def check_rejection(send, temporary_status, _):
             started_at = time.monotonic()
             status = send()
             elapsed_s = time.monotonic() - started_at
             assert status == temporary_status, f"{send.__name__} returned {status}"
-            assert elapsed_s <= REJECTION_LIMIT_S, f"{send.__name__} failed only after {elapsed_s:.1f} s"
+            hold_s = HOLD_S if send in (self.senders.c_store, self.senders.stow) else 0
+            assert abs(elapsed_s - hold_s) <= REJECTION_LIMIT_S, f"{send.__name__} failed after {elapsed_s:.1f} s"
+
+        for task in [self.pool.submit(check_rejection, *entry) for entry in self.senders.entry_points()]:
+            task.result()
 
     def storage_commitment_is_rejected(self):
         assert not self.request_commitment(self.local, self.images_of(VIEWED))

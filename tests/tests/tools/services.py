@@ -11,6 +11,7 @@ import queue
 import socket
 import ssl
 import sys
+import time
 import warnings
 
 import httpx
@@ -183,7 +184,8 @@ ON_REPORT = [(evt.EVT_N_EVENT_REPORT, lambda event: reports.put(event.event_info
 def site_offline():
     """Requests storage commitment while a site is offline.
 
-    Two peers receive their reports on the same association. PEER also sends a request, but is not listening yet.
+    Two peers receive their reports on the same association. The report for PEER, which has an address,
+    is deferred.
     """
     image = sample()
     store(image)
@@ -196,6 +198,9 @@ def site_offline():
             report = reports.get(timeout=60)
             assert [item.FailureReason for item in report.get("FailedSOPSequence", [])] == reasons, report
             assert len(report.get("ReferencedSOPSequence", [])) == 1 - len(reasons), report
+        else:
+            time.sleep(2)
+            assert reports.empty(), reports.get()
         association.abort()
 
 
@@ -204,7 +209,8 @@ def gateway_restarted():
     peer.add_supported_context(Commitment, scu_role=True, scp_role=True)
     peer.start_server(("127.0.0.1", int(OWN_PORT)), block=False, evt_handlers=ON_REPORT)
     try:
-        assert reports.get(timeout=180).TransactionUID
+        report = reports.get(timeout=180)
+        assert report.ReferencedSOPSequence and "FailedSOPSequence" not in report, report
     finally:
         peer.shutdown()
 

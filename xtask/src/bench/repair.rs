@@ -8,7 +8,8 @@
 
 use std::{
     fs::{self, File},
-    io::Write,
+    io::{BufRead, BufReader, Lines, Write},
+    process::{Child, ChildStdout, Stdio},
     sync::atomic::{AtomicBool, Ordering},
     thread,
     time::{Duration, Instant},
@@ -16,11 +17,11 @@ use std::{
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use pacsvault_harness::Cluster;
+use pacsvault_harness::{Cluster, Gateway, peer_config};
 use serde_json::{Value, json};
 
 use super::workload::to_f64;
-use crate::{build::Build, cluster_health, tools};
+use crate::{build::Build, cluster_health, prerequisites, tools};
 
 /// The storage overhead of the 4+2 erasure code: bytes of shards per byte of data.
 const STORAGE_OVERHEAD: f64 = 1.5;
@@ -45,6 +46,9 @@ pub struct Options {
     /// Measure repair without client load
     #[arg(long)]
     idle: bool,
+    /// Measure repair while one modality sends 10 images per second, instead of saturating clients
+    #[arg(long, conflicts_with = "idle")]
+    modality: bool,
     /// Setting for the `[healing]` table of the cluster, for example `repair_rate = "50MB"`
     /// (may be repeated)
     #[arg(long, value_name = "LINE")]
@@ -56,10 +60,14 @@ impl Options {
         if self.smoke { 64 << 20 } else { self.gib << 30 }
     }
 
+    fn saturates(&self) -> bool {
+        !self.idle && !self.modality
+    }
+
     /// Returns the number of load rounds before and after the rebuild, and the duration of each
     /// round in seconds.
     fn rounds(&self) -> (u32, u32) {
-        match (self.idle, self.smoke) {
+        match (!self.saturates(), self.smoke) {
             (true, _) => (0, 0),
             (false, true) => (1, 1),
             (false, false) => (5, 2),
@@ -147,6 +155,41 @@ struct Baselines {
     put_mb_per_second: f64,
 }
 
+/// A modality that sends images to a gateway at a constant rate.
+struct Modality {
+    process: Child,
+    output: Lines<BufReader<ChildStdout>>,
+    _gateway: Gateway,
+}
+
+impl Modality {
+    fn start(cluster: &Cluster) -> anyhow::Result<Self> {
+        prerequisites::PYTHON.provide()?;
+        let gateway = Gateway::start(cluster, "gateway", "", &peer_config("MODALITY", ""))?;
+        let mut process = prerequisites::python_command()
+            .arg(tools::root().join("tests/tests/tools/steady_modality.py"))
+            .arg(gateway.dicom_port.to_string())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()?;
+        let stdout = process.stdout.take().context("the output is not piped")?;
+        let mut output = BufReader::new(stdout).lines();
+        output.next().context("the modality did not start")??;
+        Ok(Self {
+            process,
+            output,
+            _gateway: gateway,
+        })
+    }
+
+    /// Returns the latencies as JSON.
+    fn stop(mut self) -> anyhow::Result<String> {
+        // This closes the standard input first.
+        self.process.wait()?;
+        Ok(self.output.next().context("the modality failed")??)
+    }
+}
+
 /// Runs the benchmark and prints its results.
 pub fn run(options: &Options) -> anyhow::Result<()> {
     Build::Benchmark.build_product()?;
@@ -184,7 +227,12 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     let before = measure_latency(&cluster, options)?;
     let load_cpu_cores =
         (cluster.resource_usage().cpu_seconds - cpu_before) / started_at.elapsed().as_secs_f64();
+    let modality = options.modality.then(|| Modality::start(&cluster));
+    let modality = modality.transpose()?;
     let (repair, during) = destroy_node_and_measure(&mut cluster, options)?;
+    if let Some(modality) = modality {
+        println!("C-STORE during repair:       {}", modality.stop()?);
+    }
     let after = measure_latency(&cluster, options)?;
     print_results(
         options,
@@ -258,14 +306,14 @@ fn run_load_round(cluster: &Cluster, seconds: u32) -> anyhow::Result<[Value; 2]>
         ]);
         command
             .arg("--json")
-            .stdout(std::process::Stdio::piped())
-            .stderr(std::process::Stdio::piped());
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
         command.spawn()
     });
     let [put, get] = children;
     // Wait for both processes before checking either result, so that an error leaves no process
     // running.
-    let outputs = [put, get].map(|child| child.and_then(std::process::Child::wait_with_output));
+    let outputs = [put, get].map(|child| child.and_then(Child::wait_with_output));
     let mut rows = Vec::new();
     for output in outputs {
         let output = output?;
@@ -329,7 +377,7 @@ fn destroy_node_and_measure(
     let (elapsed, cpu_seconds, rounds) = thread::scope(|scope| {
         let load = scope.spawn(|| {
             let mut rounds = Vec::new();
-            while !options.idle && !is_repaired.load(Ordering::Relaxed) {
+            while options.saturates() && !is_repaired.load(Ordering::Relaxed) {
                 rounds.push(run_load_round(cluster, seconds)?);
             }
             anyhow::Ok(rounds)
@@ -381,7 +429,7 @@ fn print_results(
         "{:28} {:>9} {:>9} {:>13} {:>12} {:>8}",
         "64 KiB x 4 clients each", "p50 ms", "p99 ms", "worst p99 ms", "operations", "errors"
     );
-    for (phase, latency) in phases.iter().filter(|_| !options.idle) {
+    for (phase, latency) in phases.iter().filter(|_| options.saturates()) {
         for (operation, row) in [("put", &latency.put), ("get", &latency.get)] {
             println!(
                 "{:28} {:9.1} {:9.1} {:13.1} {:12.0} {:8.0}",
@@ -434,7 +482,7 @@ fn print_results(
     println!("cross-site traffic:          {wan} bytes per byte rebuilt");
     let value = json!({
         "bench": "heal", "machine": tools::describe_machine(), "commit": tools::describe_commit()?, "smoke": options.smoke,
-        "healing": options.healing, "idle": options.idle,
+        "healing": options.healing, "idle": options.idle, "modality": options.modality,
         "content_bytes": options.content_bytes(), "lost_bytes": repair.lost_bytes, "seconds": elapsed_s,
         "written_bytes": repair.written_bytes, "mb_per_second": rate, "raw_mb_per_second": baselines.raw_mb_per_second,
         "put_shard_mb_per_second": baselines.put_mb_per_second, "share_of_raw": fraction_of_raw, "share_of_put": fraction_of_put,

@@ -24,6 +24,7 @@ use crate::{
 
 /// The Failure Reason for an instance that the archive does not have.
 pub const NO_SUCH_INSTANCE: u16 = 0x0112;
+pub const RESOURCE_LIMITATION: u16 = 0x0213;
 const COMMITMENT_CLASS: &str = "1.2.840.10008.1.20.1";
 const COMMITMENT_INSTANCE: &str = "1.2.840.10008.1.20.1.1";
 const REQUEST_COMMITMENT_ACTION: u16 = 1;

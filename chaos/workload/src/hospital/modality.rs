@@ -9,10 +9,10 @@ use rand::Rng;
 use super::actor::Actor;
 use crate::{
     check::study::Discrepancy,
-    clients::modality::{NO_SUCH_INSTANCE, Transfer},
+    clients::modality::{NO_SUCH_INSTANCE, RESOURCE_LIMITATION, Transfer},
     exam::Exam,
     instance::Instance,
-    record::{FindingKind, Operation, Study},
+    record::{FindingKind, Operation, Outcome, Study},
     site::Site,
 };
 
@@ -91,18 +91,27 @@ async fn commit(site: &Site<'_>, sent: SentStudy<'_>) -> Result<()> {
         let history = site.ledger.history()?;
         let required = history.required_instances(study, history.position);
         failures.retain(|(uid, _)| required.contains(&uid));
-        if let Some((_, reason)) = failures.first() {
+        if let Some((_, reason)) = failures
+            .iter()
+            .find(|(_, reason)| *reason != RESOURCE_LIMITATION)
+        {
             bail!(
                 "{} instances were not committed, with reason {reason:04X}",
                 failures.len()
             );
         }
-        Ok(())
+        Ok(if failures.is_empty() {
+            Outcome::Ok
+        } else {
+            Outcome::Refused
+        })
     };
     let operation = Operation::Commit {
         study: study.uid.clone(),
     };
-    site.perform(operation, request).await?.ok();
+    site.perform_with(operation, request, Outcome::clone)
+        .await?
+        .ok();
     for (uid, reason) in failures {
         if reason == NO_SUCH_INSTANCE {
             let detail = "storage commitment reported that the instance does not exist";

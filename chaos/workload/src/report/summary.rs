@@ -11,8 +11,10 @@ use crate::{
         linearizability,
     },
     history::{History, Span, Timed},
-    record::{Finding, FindingKind, Mark, Outcome, Verification},
+    record::{Finding, FindingKind, Mark, Operation, Outcome, Verification},
 };
+
+const NOT_REDUNDANT: &str = "instances were not committed, with reason 0213";
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -54,6 +56,8 @@ pub struct Totals {
     pub unverified_instances: usize,
     pub failed_stores: usize,
     pub excused_stores: usize,
+    pub failed_retrievals: usize,
+    pub failed_commitments: usize,
     pub longest_pause_ms: u64,
     pub excused_stale_reads: usize,
     pub findings: BTreeMap<FindingKind, usize>,
@@ -136,11 +140,29 @@ impl Report {
             let kind = request.operation.kind();
             let site = self.sites.entry(request.site.clone()).or_default();
             let counts = site.requests.entry(kind).or_default();
-            let Outcome::Failed(error) = &response.outcome else {
-                counts.succeeded += 1;
-                continue;
+            let is_commitment = matches!(request.operation, Operation::Commit { .. });
+            let (error, excused) = match (&request.operation, &response.outcome) {
+                (_, Outcome::Failed(error)) => (
+                    error.as_str(),
+                    self.availability[&request.site].is_excused(response.span),
+                ),
+                // A fault in any site can leave the study incomplete.
+                (Operation::Commit { study }, Outcome::Refused) => {
+                    let start_ms = history
+                        .first_store_ms(study)
+                        .unwrap_or(response.span.start_ms);
+                    let transfer = Span::new(start_ms, response.span.end_ms);
+                    let mut marks = history.marked_spans();
+                    (
+                        NOT_REDUNDANT,
+                        marks.any(|(_, span)| span.overlaps(transfer)),
+                    )
+                }
+                _ => {
+                    counts.succeeded += 1;
+                    continue;
+                }
             };
-            let excused = self.availability[&request.site].is_excused(response.span);
             let is_c_store = request.operation.is_c_store();
             if excused {
                 counts.excused += 1;
@@ -148,6 +170,8 @@ impl Report {
             } else {
                 counts.failed += 1;
                 self.totals.failed_stores += usize::from(is_c_store);
+                self.totals.failed_retrievals += usize::from(request.operation.is_retrieval());
+                self.totals.failed_commitments += usize::from(is_commitment);
             }
             self.failures.push(Failure {
                 at_ms: response.span.start_ms,
@@ -155,7 +179,7 @@ impl Report {
                 site: request.site.clone(),
                 kind,
                 excused,
-                error: error.clone(),
+                error: error.to_owned(),
                 is_c_store,
             });
         }
@@ -216,6 +240,16 @@ impl Report {
                 totals.failed_stores > 0,
                 Verdict::AvailabilityFailure,
                 "a C-STORE failed",
+            ),
+            (
+                totals.failed_retrievals > 0,
+                Verdict::AvailabilityFailure,
+                "a retrieval failed",
+            ),
+            (
+                totals.failed_commitments > 0,
+                Verdict::AvailabilityFailure,
+                "a storage commitment failed",
             ),
             (
                 totals.longest_pause_ms > self.max_pause_ms,

@@ -99,6 +99,10 @@ pub fn overview(report: &Report) -> Vec<String> {
             seconds(report.max_pause_ms)
         ),
         format!(
+            "Failed without an excuse: {} retrievals, {} storage commitments.",
+            totals.failed_retrievals, totals.failed_commitments
+        ),
+        format!(
             "Health: {} samples, {} unanswered, {} untruthful. Not OK outside the marks: {}.",
             health.samples,
             health.unanswered,

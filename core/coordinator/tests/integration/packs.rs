@@ -88,11 +88,11 @@ async fn every_range_equals_the_original_before_and_after_packing() {
 #[tokio::test]
 async fn slice_costs_about_its_compressed_size_with_any_site_down() {
     let slice = image(512 << 10);
-    let study = PackedStudy::new(&vec![slice.clone(); 8], |options| {
-        options.stripe_bytes = 16 << 20
-    })
-    .await;
     for stopped_nodes in [vec![], vec![1, 4], vec![2, 5], vec![3, 6]] {
+        let study = PackedStudy::new(&vec![slice.clone(); 8], |options| {
+            options.stripe_bytes = 16 << 20
+        })
+        .await;
         study.cluster.state().stopped_nodes = stopped_nodes.iter().copied().collect();
         for member in study.activate() {
             take_traffic(&study);

@@ -421,8 +421,8 @@ pub enum Rejection {
     /// uncommitted shards based on the start time of their write, so a start time in the future
     /// would delay their collection.
     #[error(
-        "the writer's clock is {} ahead of the cluster's clock; correct the writer's clock or, if it is \
-         right, run `pacsvault cluster confirm-time`, and retry the write",
+        "the writer's clock is {} ahead of the cluster's clock; retry the write, and \
+         check the clocks with `pacsvault health`",
         duration_between(.now_ms, .started_at_ms)
     )]
     ClockAhead {
@@ -568,6 +568,8 @@ pub enum GovernanceCommand {
     Purge(ObjectScope),
     /// Makes an earlier version the current version.
     Revert(ObjectKey, RestorePoint),
+    /// Adds the revert of an instance to this version to the review list, which withholds its study.
+    ReviewVersion(ObjectKey, VersionNumber),
     /// Returns the content of a study to this catalog time. Its latest correction stays current.
     RevertStudy(ObjectScope, WallMillis),
     /// Deletes, expunges or erases a study.
@@ -652,6 +654,7 @@ impl GovernanceCommand {
             | Self::Restore(_)
             | Self::Purge(_)
             | Self::Revert(..)
+            | Self::ReviewVersion(..)
             | Self::RevertStudy(..)
             | Self::Remove(_)
             | Self::SetJobState(..)

@@ -30,7 +30,7 @@ section! {
         /// down. A volume that a running node has not served for this long is fenced.
         lost_after: Duration = DAY;
         /// The most that one node reads and writes per second to repair and move shards, or 0 for no
-        /// limit. Repair yields to clients in either case.
+        /// limit.
         repair_rate: Size = Size(0) => check_repair_rate;
         /// The period within which every shard is read and verified once.
         scrub_interval: Duration = 14 * DAY => between(MINUTE, 365 * DAY);

@@ -81,8 +81,8 @@ pub enum VolumeState {
     /// The volume is nearly full or is being drained. Its shards are available, but it receives no
     /// new shards.
     ReadOnly = 2,
-    /// The volume was taken out of service by an I/O error, an operator or a long outage. Its
-    /// shards are unavailable. Only an operator can unfence it, which changes its state to `Down`.
+    /// The volume was given up by an operator, after a long outage, or because its files are gone.
+    /// Its shards are unavailable. Unfencing changes its state to `Down`.
     Fenced = 3,
     /// The node is up but does not serve the volume, so its shards are unavailable. It can return
     /// to `Up`.
@@ -122,6 +122,9 @@ pub struct Volume {
     /// Whether an operator is draining the volume. A draining volume receives no new shards, and
     /// its shards are moved elsewhere.
     pub draining: bool,
+    /// Whether the cluster has fenced the volume, and not an operator. The leader unfences such a
+    /// volume when its node serves it again.
+    pub fenced_automatically: bool,
 }
 
 /// One version of the cluster's nodes, volumes and profiles.

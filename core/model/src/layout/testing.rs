@@ -63,6 +63,7 @@ pub fn cluster(sites: &[usize], volumes_per_node: u64) -> Layout {
                     capacity_bytes: 1 << 40,
                     state,
                     draining: false,
+                    fenced_automatically: false,
                 },
             );
         }

@@ -63,6 +63,12 @@ impl From<&GovernanceCommand> for v1::GovernanceCommand {
                     to: Some(to),
                 })
             }
+            GovernanceCommand::ReviewVersion(key, version) => {
+                Kind::ReviewVersion(v1::ReviewVersion {
+                    key: Some((&key).into()),
+                    version: version.0,
+                })
+            }
             GovernanceCommand::RevertStudy(study, time) => Kind::RevertStudy(v1::RevertStudy {
                 scope: study.to_string(),
                 time_millis: time.0,
@@ -193,6 +199,9 @@ impl TryFrom<v1::GovernanceCommand> for GovernanceCommand {
                     }
                 };
                 Self::Revert(parse("key", body.key)?, to)
+            }
+            Kind::ReviewVersion(body) => {
+                Self::ReviewVersion(parse("key", body.key)?, VersionNumber(body.version))
             }
             Kind::RevertStudy(body) => {
                 Self::RevertStudy(parse_scope(&body.scope)?, WallMillis(body.time_millis))

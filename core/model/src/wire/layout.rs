@@ -349,6 +349,7 @@ impl From<&Volume> for v1::Volume {
             capacity_bytes: volume.capacity_bytes,
             state: v1::VolumeState::from(volume.state).into(),
             draining: volume.draining,
+            fenced_automatically: volume.fenced_automatically,
         }
     }
 }
@@ -362,6 +363,7 @@ impl TryFrom<v1::Volume> for Volume {
             capacity_bytes: message.capacity_bytes,
             state: parse_volume_state("state", message.state)?,
             draining: message.draining,
+            fenced_automatically: message.fenced_automatically,
         })
     }
 }

@@ -43,6 +43,9 @@ pub struct GetShard {
     /// Whether the read is for repair or re-encoding. No client waits for such a read, so other
     /// background work does not need to yield to it.
     pub background: bool,
+    /// Whether the receiving node must read the shard from the node of `volume`, which the caller
+    /// cannot reach.
+    pub relay: bool,
 }
 
 /// A request to check a range of a shard without returning it.

@@ -111,6 +111,7 @@ impl From<&GetShard> for v1::GetShardRequest {
             offset_bytes: get.offset_bytes,
             len_bytes: get.len_bytes,
             background: get.background,
+            relay: get.relay,
         }
     }
 }
@@ -124,6 +125,7 @@ impl TryFrom<v1::GetShardRequest> for GetShard {
             offset_bytes: message.offset_bytes,
             len_bytes: message.len_bytes,
             background: message.background,
+            relay: message.relay,
         })
     }
 }

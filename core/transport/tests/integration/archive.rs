@@ -95,6 +95,7 @@ fn layout() -> Layout {
                 capacity_bytes: 1 << 40,
                 state: VolumeState::Up,
                 draining: false,
+                fenced_automatically: false,
             },
         )
     });

@@ -107,6 +107,7 @@ async fn shards_of_any_size_travel_unchanged() {
             offset_bytes: 65_536,
             len_bytes: len as u64,
             background: false,
+            relay: false,
         };
         let Reply::GetShard(shard) = fixture
             .call(Request::GetShard(get))

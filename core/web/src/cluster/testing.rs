@@ -36,6 +36,7 @@ pub(super) fn layout(states: [NodeState; 3]) -> Layout {
         capacity_bytes: 1 << 30,
         state: VolumeState::Up,
         draining: false,
+        fenced_automatically: false,
     };
     Layout {
         cluster: ClusterId([5; 16]),

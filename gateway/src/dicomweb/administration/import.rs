@@ -27,7 +27,7 @@ use serde_json::json;
 use super::change::{Change, Outcome, Plan, Stop, parse, query_value, read_body};
 use crate::{
     dicomweb::{response::bad_request, state::WebState},
-    ingest::{IngestOptions, ingest},
+    ingest::{Hold, IngestOptions, ingest},
 };
 
 const COLUMNS: &[&str] = &[
@@ -154,6 +154,7 @@ pub async fn store(
         command: None,
         default_issuer: &issuer,
         may_reject: false,
+        hold: Hold::begin(),
     };
     let file = body.into_data_stream().map_err(io::Error::other);
     let accepted = ingest(gateway, file, options)

@@ -13,6 +13,8 @@
 //!   configured address, any gateway can then deliver the report, even if the gateway that accepted
 //!   the request stops, and delivery is retried for 48 hours. A peer without an address can receive
 //!   the report only on the association of its request.
+//! - For a peer with an address, a report that would fail only for lack of redundancy is deferred, for
+//!   at most 24 hours.
 //! - Each reference in the request appears exactly once in the report, as either committed or
 //!   failed.
 //! - An instance is reported as committed only if, when the report is built, the catalog shows that

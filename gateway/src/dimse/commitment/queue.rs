@@ -15,6 +15,7 @@ use std::fmt::Write as _;
 use bytes::Bytes;
 use pacsvault_client::{Client, Source};
 use pacsvault_coordinator::{GetQuery, PutHeader};
+use pacsvault_imaging::accept::Hold;
 use pacsvault_model::config::Peer;
 use pacsvault_model::{
     catalog::CommittedVersion,
@@ -38,6 +39,9 @@ pub(super) const PENDING_MAX: usize = 1_000;
 const PENDING_BYTES_MAX: u64 = 32 << 20;
 /// A request is discarded if its report has not been delivered this long after it was accepted.
 const EXPIRY_MS: u64 = 48 * 3_600_000;
+
+/// A report waits at most this long for its instances to become fully redundant.
+const DEFERRAL_MS: u64 = 24 * 3_600_000;
 
 /// The reason why a request was not added.
 #[derive(Debug, thiserror::Error)]
@@ -76,6 +80,11 @@ impl Entry {
         name.as_str().split_inclusive('/').next()
     }
 
+    /// Returns whether the report may still wait for its instances to become fully redundant.
+    pub(super) fn may_defer(&self, now: WallMillis) -> bool {
+        now.0.saturating_sub(self.accepted_at.0) < DEFERRAL_MS
+    }
+
     /// Returns whether the request should be deleted without a further attempt to deliver it.
     pub(super) fn is_discardable(&self, now: WallMillis) -> bool {
         now.0.saturating_sub(self.accepted_at.0) > EXPIRY_MS
@@ -99,8 +108,11 @@ pub(super) async fn push(
     let prefix = name_prefix(&peer.ae_title);
     // The peer may not be allowed to list objects, so the gateway does that in its own name.
     let without_actor = TraceContext::current().with_actor(None);
-    let check = check_capacity(client, &peer.tenant, &prefix, size_bytes);
-    without_actor.attach(check).await?;
+    let hold = Hold::begin();
+    let check = || has_capacity(client, &peer.tenant, &prefix, size_bytes);
+    if !without_actor.attach(hold.run(check)).await? {
+        return Err(PushError::Full);
+    }
     let random = [client.env().random(), client.env().random()];
     let name = format!("{prefix}{:016x}{:016x}", random[0], random[1]);
     let key = ObjectKey {
@@ -111,7 +123,10 @@ pub(super) async fn push(
         },
     };
     let header = PutHeader::new(key.clone(), SCRATCH);
-    let output = client.put(header, &Source::from(content), &|_| {}).await?;
+    let source = Source::from(content);
+    let output = hold
+        .run(|| client.put(header.clone(), &source, &|_| {}))
+        .await?;
     Ok(Entry {
         key,
         version: output.receipt.version,
@@ -187,12 +202,12 @@ pub(super) fn name_prefix(ae_title: &str) -> String {
     prefix
 }
 
-async fn check_capacity(
+async fn has_capacity(
     client: &Client,
     tenant: &Tenant,
     prefix: &str,
     size_bytes: u64,
-) -> Result<(), PushError> {
+) -> Result<bool, RequestError> {
     let mut count = 1;
     let mut total_bytes = size_bytes;
     let mut page_token = Vec::new();
@@ -203,10 +218,10 @@ async fn check_capacity(
             total_bytes = total_bytes.saturating_add(entry.size_bytes);
         }
         if count > PENDING_MAX || total_bytes > PENDING_BYTES_MAX {
-            return Err(PushError::Full);
+            return Ok(false);
         }
         if page.next_page_token.is_empty() {
-            return Ok(());
+            return Ok(true);
         }
         page_token = page.next_page_token;
     }
@@ -222,10 +237,10 @@ fn internal_error(error: impl std::fmt::Display) -> RequestError {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+mod tests {
     use super::*;
 
-    pub(in crate::dimse::commitment) fn entry(ae_title: &str, size_bytes: u64) -> Entry {
+    fn entry(ae_title: &str, size_bytes: u64) -> Entry {
         let key = format!("main/@{COMMITMENTS_BUCKET}/{}0123", name_prefix(ae_title));
         Entry {
             key: key.parse().expect("a key"),

@@ -41,23 +41,36 @@ pub(super) enum Route<'a> {
     Association(Arc<Association>, u8),
 }
 
+/// The result of an attempt that did not fail.
+#[derive(PartialEq, Eq)]
+pub(super) enum Delivery {
+    Complete,
+    /// The report was not sent, because its instances may yet become fully redundant.
+    Deferred,
+}
+
 /// Builds and sends the report. The error is a message for the operator.
 pub(super) async fn send(
     gateway: &Gateway,
     peer: &Peer,
     request: &CommitmentRequest,
     route: Route<'_>,
-) -> Result<(), String> {
+    may_defer: bool,
+) -> Result<Delivery, String> {
     // The gateway looks up the instances in its own name, because the peer needs no read access.
     let actor = Actor {
         recipient: format!("ae/{}", peer.ae_title),
         ..Actor::default()
     };
     let context = TraceContext::current().with_actor(Some(actor));
-    let (event_type, report) = context
-        .attach(build(&gateway.client, peer, request))
+    let reasons = context
+        .attach(check(&gateway.client, peer, request))
         .await
         .map_err(|error| error.to_string())?;
+    if may_defer && lacks_only_redundancy(&reasons) {
+        return Ok(Delivery::Deferred);
+    }
+    let (event_type, report) = build(request, reasons);
     let mut outgoing = None;
     let (association, context_id) = match route {
         Route::Association(association, context_id) => (association, context_id),
@@ -103,32 +116,45 @@ pub(super) async fn send(
         outgoing.release().await;
     }
     match response.command.status() {
-        status::SUCCESS => Ok(()),
+        status::SUCCESS => Ok(Delivery::Complete),
         other => Err(format!("the peer responded with status {other:#06x}")),
     }
 }
 
-/// Returns the Event Type ID and the data set of the report. The type is 1 if all instances are
-/// committed, and 2 otherwise.
-async fn build(
+/// Returns the Failure Reason of each reference, or `None` if its instance is committed.
+async fn check(
     client: &Client,
     peer: &Peer,
     request: &CommitmentRequest,
-) -> Result<(u16, DataSet), RequestError> {
+) -> Result<Vec<Option<u16>>, RequestError> {
+    let mut reasons = Vec::new();
+    for batch in request.references.chunks(LOCATE_BATCH_MAX) {
+        reasons.extend(commitment::check(client, peer, batch).await?);
+    }
+    Ok(reasons)
+}
+
+/// Any other failure is reported immediately, because the peer has to act on it.
+fn lacks_only_redundancy(reasons: &[Option<u16>]) -> bool {
+    let mut failures = reasons.iter().flatten().peekable();
+    failures.peek().is_some()
+        && failures.all(|reason| *reason == commitment::reason::RESOURCE_LIMITATION)
+}
+
+/// Returns the Event Type ID and the data set of the report. The type is 1 if all instances are
+/// committed, and 2 otherwise.
+fn build(request: &CommitmentRequest, reasons: Vec<Option<u16>>) -> (u16, DataSet) {
     let mut committed = Vec::new();
     let mut failed = Vec::new();
-    for batch in request.references.chunks(LOCATE_BATCH_MAX) {
-        let reasons = commitment::check(client, peer, batch).await?;
-        for (Reference { class, instance }, reason) in batch.iter().zip(reasons) {
-            let mut item = DataSet::default();
-            item.push_text(tags::REFERENCED_SOP_CLASS_UID, class, "");
-            item.push_text(tags::REFERENCED_SOP_INSTANCE_UID, instance, "");
-            match reason {
-                None => committed.push(item),
-                Some(reason) => {
-                    item.push_u16(tags::FAILURE_REASON, reason);
-                    failed.push(item);
-                }
+    for (Reference { class, instance }, reason) in request.references.iter().zip(reasons) {
+        let mut item = DataSet::default();
+        item.push_text(tags::REFERENCED_SOP_CLASS_UID, class, "");
+        item.push_text(tags::REFERENCED_SOP_INSTANCE_UID, instance, "");
+        match reason {
+            None => committed.push(item),
+            Some(reason) => {
+                item.push_u16(tags::FAILURE_REASON, reason);
+                failed.push(item);
             }
         }
     }
@@ -143,5 +169,5 @@ async fn build(
             report.push_items(tag, items);
         }
     }
-    Ok((event_type, report))
+    (event_type, report)
 }

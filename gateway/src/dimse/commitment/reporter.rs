@@ -1,4 +1,5 @@
-//! Delivers the reports of stored requests, and retries those that could not be delivered.
+//! Delivers the reports of stored requests, and retries those that could not be delivered or were
+//! deferred.
 //!
 //! Each gateway keeps its own retry schedule in memory, so a retry writes nothing to the cluster.
 //! Two gateways can occasionally send the same report, which is harmless.
@@ -29,7 +30,7 @@ use parking_lot::Mutex;
 
 use super::{
     queue::{self, Entry, PENDING_MAX, PushError},
-    report::{self, Route},
+    report::{self, Delivery, Route},
     request::{CommitmentRequest, INSTANCES_MAX},
 };
 use crate::{activity::RemoteSystem, gateway::Gateway};
@@ -38,12 +39,14 @@ use crate::{activity::RemoteSystem, gateway::Gateway};
 /// association immediately, and the delay lets them do so before the report is sent.
 const SAME_ASSOCIATION_DELAY: Duration = Duration::from_millis(500);
 /// How often the stored requests are checked for reports that are due.
-const POLL_INTERVAL: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// A poll starts no further reports to a peer after this time.
+const POLL_DURATION_MAX: Duration = Duration::from_secs(30);
 /// The maximum number of peers to which a poll sends reports concurrently.
 const REPORT_CONCURRENCY: usize = 32;
-/// The delay before a retry equals the age of the request at the previous attempt, within these
-/// limits.
-const RETRY_MIN_MS: u64 = 60_000;
+/// The delay before a retry equals the time from the request, or from a later recovery of the
+/// cluster, to the previous attempt, within these limits.
+const RETRY_MIN_MS: u64 = 20_000;
 const RETRY_MAX_MS: u64 = 1_800_000;
 /// A request is in memory as stored, as parsed, as a data set and as an encoded report.
 const COPIES_PER_REQUEST: u64 = 4;
@@ -83,12 +86,20 @@ impl Reporter {
     /// and deletes expired requests. Never returns.
     pub async fn run(self) {
         let mut last_attempts = LastAttempts::new();
+        let mut available_volumes = 0;
+        let mut recovered_at = WallMillis(0);
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             // Before the cluster is initialized, a poll would be reported as a failed search.
-            if self.gateway.client.coordinator().layout().await.is_ok() {
-                last_attempts = self.poll(&last_attempts).await;
+            let Ok(layout) = self.gateway.client.coordinator().recent_layout().await else {
+                continue;
+            };
+            let volumes = layout.volumes.keys();
+            let count = volumes.filter(|id| layout.is_available(**id)).count();
+            if count > std::mem::replace(&mut available_volumes, count) {
+                recovered_at = wall_now();
             }
+            last_attempts = self.poll(&last_attempts, recovered_at).await;
         }
     }
 
@@ -125,7 +136,7 @@ impl Reporter {
     }
 
     /// Retries the reports that are due, and returns the updated `last_attempts`.
-    async fn poll(&self, last_attempts: &LastAttempts) -> LastAttempts {
+    async fn poll(&self, last_attempts: &LastAttempts, recovered_at: WallMillis) -> LastAttempts {
         let config = self.gateway.config();
         let peers: Vec<&Peer> = config
             .peers
@@ -146,7 +157,12 @@ impl Reporter {
             }
             for peer in tenant_peers {
                 let entries = entries_by_prefix.remove(&queue::name_prefix(&peer.ae_title));
-                retries.push(self.retry(peer, entries.unwrap_or_default(), last_attempts));
+                retries.push(self.retry(
+                    peer,
+                    entries.unwrap_or_default(),
+                    last_attempts,
+                    recovered_at,
+                ));
             }
         }
         stream::iter(retries)
@@ -191,6 +207,7 @@ impl Reporter {
         peer: &Peer,
         mut entries: Vec<Entry>,
         last_attempts: &LastAttempts,
+        recovered_at: WallMillis,
     ) -> LastAttempts {
         let mut attempts = LastAttempts::new();
         let Some(address) = &peer.address else {
@@ -207,8 +224,11 @@ impl Reporter {
             let mut last_attempt = last_attempt_of(&entry);
             // The next poll starts only after this function has returned, so limit the time, and
             // do not wait behind a queue of first attempts. Skipped reports remain due.
-            if is_due(&entry, last_attempt, wall_now())
-                && started_at.elapsed() < POLL_INTERVAL
+            if is_due(
+                entry.accepted_at.max(recovered_at),
+                last_attempt,
+                wall_now(),
+            ) && started_at.elapsed() < POLL_DURATION_MAX
                 && locks.delivery.try_lock().is_ok()
             {
                 last_attempt = wall_now();
@@ -239,10 +259,12 @@ impl Reporter {
                 &format!("{error}; {next_step}"),
             );
             metrics::counter!("pacsvault_gateway_commitment_report_failures_total").increment(1);
-        } else {
+        }
+        let is_complete = result == Ok(Delivery::Complete);
+        if is_complete {
             self.gateway.activity.record_success(&system, OPERATION);
         }
-        result.is_ok()
+        is_complete
     }
 
     async fn read_and_send(
@@ -250,7 +272,7 @@ impl Reporter {
         peer: &Peer,
         entry: &Entry,
         route: Route<'_>,
-    ) -> Result<(), String> {
+    ) -> Result<Delivery, String> {
         let client = &self.gateway.client;
         // The stored size does not reveal the number of instances, so reserve enough for the most
         // that it can contain. Growing the reservation later could wait for other requests that
@@ -262,13 +284,19 @@ impl Reporter {
         let bytes = match queue::read(client, entry).await {
             Ok(bytes) => bytes,
             // Another gateway has delivered the report.
-            Err(error) if error.class == Class::NotFound => return Ok(()),
+            Err(error) if error.class == Class::NotFound => return Ok(Delivery::Complete),
             Err(error) => return Err(error.to_string()),
         };
         match CommitmentRequest::decode(&bytes) {
             Ok(request) => {
                 memory.shrink_to(memory_bytes(entry, request.references.len() as u64));
-                report::send(&self.gateway, peer, &request, route).await?;
+                let may_defer = peer.address.is_some() && entry.may_defer(wall_now());
+                let delivery =
+                    report::send(&self.gateway, peer, &request, route, may_defer).await?;
+                if delivery == Delivery::Deferred {
+                    tracing::info!(peer = peer.ae_title, transaction = %request.transaction, "storage commitment report deferred until its instances are fully redundant");
+                    return Ok(delivery);
+                }
                 tracing::info!(peer = peer.ae_title, transaction = %request.transaction, "storage commitment report delivered");
             }
             Err(error) => {
@@ -276,7 +304,7 @@ impl Reporter {
             }
         }
         queue::remove(client, entry).await;
-        Ok(())
+        Ok(Delivery::Complete)
     }
 
     fn locks_of(&self, peer: &Peer) -> Arc<PeerLocks> {
@@ -289,8 +317,8 @@ fn memory_bytes(entry: &Entry, instance_count: u64) -> u64 {
     COPIES_PER_REQUEST * entry.size_bytes + OVERHEAD_BYTES_PER_INSTANCE * instance_count
 }
 
-fn is_due(entry: &Entry, last_attempt: WallMillis, now: WallMillis) -> bool {
-    let age_ms = last_attempt.0.saturating_sub(entry.accepted_at.0);
+fn is_due(since: WallMillis, last_attempt: WallMillis, now: WallMillis) -> bool {
+    let age_ms = last_attempt.0.saturating_sub(since.0);
     now.0.saturating_sub(last_attempt.0) >= age_ms.clamp(RETRY_MIN_MS, RETRY_MAX_MS)
 }
 
@@ -300,7 +328,6 @@ mod tests {
 
     #[test]
     fn retry_delay_grows_up_to_the_maximum() {
-        let entry = queue::tests::entry("CT1", 1);
         for (last_attempt_ms, delay_ms) in [
             (0, RETRY_MIN_MS),
             (240_000, 240_000),
@@ -308,7 +335,7 @@ mod tests {
         ] {
             let is_due_after = |elapsed_ms| {
                 let now = WallMillis(last_attempt_ms + elapsed_ms);
-                is_due(&entry, WallMillis(last_attempt_ms), now)
+                is_due(WallMillis(0), WallMillis(last_attempt_ms), now)
             };
             assert!(!is_due_after(delay_ms - 1));
             assert!(is_due_after(delay_ms));

@@ -4,7 +4,7 @@
 //!
 //! - The layout version increases with each change of the layout, and only then.
 //! - A node ID identifies one incarnation of one node and is never reused.
-//! - A removed node never returns, and a fenced volume returns only at an operator's request.
+//! - A removed node never returns, and only an operator can unfence a volume that an operator fenced.
 //! - A node never changes its site, because receipts that promise survival of a site failure rely
 //!   on the site of each shard.
 //! - Once the cluster has volumes, a profile that its topology cannot satisfy is rejected with the
@@ -277,6 +277,12 @@ impl Cluster {
                 ..replaced.clone()
             };
             store_node(overlay, &mut updated, removed);
+            // This includes the disks that are missing at the moment.
+            for volume in layout.volumes.values() {
+                if volume.node == replaced.id {
+                    store_capacity(overlay, &mut updated, id, volume.id, volume.capacity_bytes);
+                }
+            }
         }
         if let Some(key) = join.key {
             if let Some(replaced) = replaced {
@@ -372,12 +378,13 @@ impl Cluster {
     ) -> Result<Outcome, CommandError> {
         let layout = self.require_layout()?;
         removal::check_fence(overlay, context, versions, &layout, volume)?;
-        self.set_volume_state(overlay, volume, VolumeState::Fenced)
+        self.set_volume_state(overlay, context, volume, VolumeState::Fenced)
     }
 
     pub(crate) fn set_volume_state(
         &mut self,
         overlay: &mut Overlay<'_>,
+        context: CommandContext<'_>,
         volume: VolumeId,
         state: VolumeState,
     ) -> Result<Outcome, CommandError> {
@@ -386,10 +393,15 @@ impl Cluster {
             .volumes
             .get(&volume)
             .ok_or_else(|| Rejection::Unknown(format!("volume {volume}")))?;
-        if current.state == state {
+        let is_fenced = current.state == VolumeState::Fenced;
+        let is_reversible = !is_fenced || current.fenced_automatically;
+        let fenced_automatically =
+            state == VolumeState::Fenced && is_reversible && context.is_from_node();
+        if current.state == state && current.fenced_automatically == fenced_automatically {
             return Ok(Outcome::Done);
         }
-        if current.state == VolumeState::Fenced {
+        let may_return = state == VolumeState::Down && is_member_volume(&layout, volume);
+        if is_fenced && state != VolumeState::Fenced && !(is_reversible && may_return) {
             return Err(Rejection::NotAllowed(format!(
                 "volume {volume} is fenced; if its disk is healthy, run `pacsvault node volume unfence \
                  {volume}`; otherwise, format a disk as a new volume"
@@ -402,6 +414,7 @@ impl Cluster {
             &mut updated,
             Volume {
                 state,
+                fenced_automatically,
                 ..current.clone()
             },
         );
@@ -438,6 +451,7 @@ impl Cluster {
             &mut updated,
             Volume {
                 state: VolumeState::Down,
+                fenced_automatically: false,
                 ..current.clone()
             },
         );
@@ -735,6 +749,7 @@ fn store_capacity(
     let existing = layout.volumes.get(&id);
     let state = existing.map_or(VolumeState::Up, |existing| existing.state);
     let draining = existing.is_some_and(|existing| existing.draining);
+    let fenced_automatically = existing.is_some_and(|existing| existing.fenced_automatically);
     store_volume(
         overlay,
         layout,
@@ -744,6 +759,7 @@ fn store_capacity(
             capacity_bytes,
             state,
             draining,
+            fenced_automatically,
         },
     );
 }

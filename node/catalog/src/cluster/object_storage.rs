@@ -68,7 +68,8 @@ pub(super) fn check_ownership(layout: &Layout, join: &JoinNode) -> Result<(), Re
     )))
 }
 
-/// Returns the node from which `join` takes over a volume in object storage, if there is one.
+/// Returns the node from which `join` takes over its volumes, if there is one. Disks pass only to a
+/// node with the same name, which has lost its data directory.
 pub(super) fn predecessor<'a>(
     layout: &'a Layout,
     join: &JoinNode,
@@ -78,26 +79,32 @@ pub(super) fn predecessor<'a>(
         .iter()
         .filter_map(|(volume, _)| layout.node_of(*volume))
         .find(|owner| owner.incarnation != join.incarnation);
-    let Some(owner) = owner.filter(|owner| owner.roles.object_store && join.roles.object_store)
-    else {
+    let is_member = layout
+        .nodes
+        .values()
+        .any(|node| node.incarnation == join.incarnation);
+    let may_take_over = |owner: &&Node| {
+        if join.roles.object_store {
+            owner.roles.object_store
+        } else {
+            !is_member && owner.name == join.name && owner.state != NodeState::Removed
+        }
+    };
+    let Some(owner) = owner.filter(may_take_over) else {
         return Ok(None);
     };
     if owner.site != join.site {
         return Err(Rejection::NotAllowed(format!(
-            "the bucket and prefix of node {} contain a volume of site {}; configure that site to \
-             take over the volume, or configure another bucket",
+            "node {} has a volume of site {}; configure that site to take over the volume, or \
+             configure another bucket or disk",
             join.name, owner.site
         )));
     }
     if matches!(owner.state, NodeState::Up | NodeState::Suspect) {
         let reason = format!(
-            "waiting for node {} to go down, because it still serves the volume in this bucket",
+            "waiting for node {} to go down, because it still serves this node's volume",
             owner.name
         );
-        let is_member = layout
-            .nodes
-            .values()
-            .any(|node| node.incarnation == join.incarnation);
         // A new node retries after `ClusterState`, until its predecessor has been marked as down.
         return Err(if is_member {
             Rejection::NotAllowed(format!("the cluster is {reason}"))

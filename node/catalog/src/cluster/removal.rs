@@ -20,7 +20,6 @@ use pacsvault_model::{
         profile::Code,
         removal::{node_risks, volume_risks},
     },
-    origin::Principal,
 };
 
 use crate::{
@@ -120,9 +119,7 @@ pub(crate) fn check_fence(
     layout: &Layout,
     volume: VolumeId,
 ) -> Result<(), CommandError> {
-    let is_from_node = matches!(context.origin.principal, Principal::Node(_))
-        && context.origin.on_behalf_of.is_empty();
-    if is_from_node || !layout.is_available(volume) {
+    if context.is_from_node() || !layout.is_available(volume) {
         return Ok(());
     }
     // Flush the derived tables so that the totals include earlier commands of this entry.

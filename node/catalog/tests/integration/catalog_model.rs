@@ -564,14 +564,16 @@ impl Model {
                     &standard_profile.durability_target,
                     layout,
                 );
-            if at_least_as_durable
-                && meets_durability(
-                    &existing.commit,
-                    &standard_profile.minimum_durability,
-                    layout,
-                )
-                && !(commit.strict && degraded)
-            {
+            let target = &standard_profile.durability_target;
+            let is_readable =
+                failure_sets().any(|set| meets_durability(&existing.commit, &set, layout));
+            let outlasts_outage = is_readable
+                && meets_durability_without_outages(&existing.commit, target, layout)
+                && !meets_durability(commit, target, layout);
+            let minimum = &standard_profile.minimum_durability;
+            let is_sufficient =
+                at_least_as_durable && meets_durability(&existing.commit, minimum, layout);
+            if (is_sufficient || outlasts_outage) && !(commit.strict && degraded) {
                 let original_write_id = existing.commit.write_id;
                 self.record_deduplication(commit.write_id, original_write_id);
                 return format!("version {number} existing, degraded {degraded}");

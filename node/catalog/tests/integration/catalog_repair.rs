@@ -1141,11 +1141,23 @@ fn unavailable_volume_is_fenced_without_force() {
 }
 
 #[test]
-fn node_fences_its_failed_volume_without_force() {
+fn node_can_undo_only_an_automatic_fence() {
     let (mut replica, fence) = replica_with_required_volume();
-    let origin = Origin::new(Principal::Node(join(3).name), RequestId::new(1));
-    let outcomes = replica.propose(START, Proposal::new(origin, [fence]));
-    assert_eq!(outcomes, [Outcome::Done]);
+    let Command::SetVolumeState { volume, .. } = fence else {
+        panic!("{fence:?}");
+    };
+    let state = VolumeState::Down;
+    let unfence = Command::SetVolumeState { volume, state };
+    let as_node = |replica: &mut Replica, command: &Command| {
+        let origin = Origin::new(Principal::Node(join(3).name), RequestId::new(1));
+        replica.propose(START, Proposal::new(origin, [command.clone()])) == [Outcome::Done]
+    };
+    assert!(as_node(&mut replica, &fence));
+    assert!(as_node(&mut replica, &unfence));
+    assert!(as_node(&mut replica, &fence));
+    replica.apply_one(START, force_fence(volume));
+    assert!(as_node(&mut replica, &fence));
+    assert!(!as_node(&mut replica, &unfence));
 }
 
 #[test]

@@ -12,7 +12,7 @@ use pacsvault_catalog::{
 use pacsvault_model::{
     catalog::{
         COMMANDS_VERSION, Error, View, ViewError,
-        command::{Command, CommitRecord, Deletion, Outcome, Rejection},
+        command::{Command, CommitRecord, Deletion, JoinNode, Outcome, Rejection},
     },
     ids::{
         Digest, Incarnation, LogIndex, NodeId, ShardIndex, StripeIndex, VersionNumber, VolumeId,
@@ -122,11 +122,33 @@ fn rejoining_changes_layout_only_for_a_new_address() {
 }
 
 #[test]
+fn new_incarnation_takes_over_the_volumes_of_a_node_that_is_down() {
+    let mut replica = Replica::with_cluster();
+    let rejoin = Command::JoinNode(JoinNode {
+        incarnation: Incarnation([50; 16]),
+        ..join(0)
+    });
+    let rejection = replica.expect_rejection(START, rejoin.clone());
+    assert!(matches!(rejection, Rejection::ClusterState(_)));
+    replica.apply_one(START, set_node(1, NodeState::Down));
+    replica.apply_one(START, rejoin);
+    let layout = replica.machine.layout().unwrap();
+    assert_eq!(layout.nodes[&NodeId(1)].state, NodeState::Removed);
+    assert_eq!(layout.volumes[&volume(0)].node, NodeId(7));
+    assert!(layout.is_available(volume(0)));
+    replica.expect_rejection(START, Command::JoinNode(join(0)));
+}
+
+#[test]
 fn node_names_and_volume_ids_are_unique() {
     let mut replica = Replica::with_cluster();
     let mut other = join(0);
     other.incarnation = Incarnation([50; 16]);
-    let rejection = replica.expect_rejection(START, Command::JoinNode(other.clone()));
+    let without_volumes = JoinNode {
+        volumes: Vec::new(),
+        ..other.clone()
+    };
+    let rejection = replica.expect_rejection(START, Command::JoinNode(without_volumes));
     assert_eq!(
         rejection,
         Rejection::NameTaken {

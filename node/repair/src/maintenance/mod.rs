@@ -1,24 +1,20 @@
 //! Background maintenance of a node's own volumes: scrubbing, reconciliation with the catalog,
-//! compaction, stall detection, and damage reports.
+//! compaction, stall detection, damage reports, and reopening after an I/O error.
 //!
 //! # Invariants
 //!
 //! - Maintenance has a lower priority than client requests.
 //! - Work that is interrupted is found again later.
-//! - A volume is compared with the catalog only while the catalog assigns it to this node and the
-//!   volume is healthy. A volume that has failed, even in an earlier run of the process, is not
-//!   healthy until it is trusted again (see `VolumeTrust`).
 
 mod compaction;
 mod compaction_schedule;
 pub mod damage;
 pub mod pacing;
 mod reconcile;
+mod reopen;
 mod scrub;
 pub mod scrub_history;
 mod volumes;
-
-pub use volumes::VolumeTrust;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -53,8 +49,6 @@ pub struct MaintenanceParts {
     pub replica: Arc<dyn Replica>,
     /// The node's own volumes.
     pub volumes: BTreeMap<VolumeId, Arc<dyn ShardVolume>>,
-    /// Records which volumes have failed in an earlier run of the process.
-    pub trust: Arc<dyn VolumeTrust>,
 }
 
 /// Assembles and starts the maintenance tasks of one node.
@@ -77,9 +71,8 @@ impl Maintenance {
             env,
             replica,
             volumes,
-            trust,
         } = parts;
-        let volumes = Arc::new(ManagedVolumes::new(replica.clone(), trust.clone(), volumes));
+        let volumes = Arc::new(ManagedVolumes::new(replica.clone(), volumes));
         let load = Arc::new(ClientLoad::default());
         let damage = Arc::new(DamageReporter::new(
             env.clone(),
@@ -97,9 +90,7 @@ impl Maintenance {
             env.clone(),
             replica,
             volumes.clone(),
-            trust,
             damage.clone(),
-            scrubber.clone(),
         ));
         let compactor = Arc::new(Compactor::new(
             env.clone(),
@@ -169,6 +160,8 @@ impl Maintenance {
                 "volume stall detection",
                 disk.detect_stalls(move || volumes.is_healthy(id)),
             );
+            let reopening = reopen::run(self.env.clone(), managed.clone(), disk.clone());
+            spawn("volume reopening", Box::pin(reopening));
         }
     }
 

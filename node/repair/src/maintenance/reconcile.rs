@@ -1,6 +1,6 @@
 //! Checks that a volume stores every shard that the catalog records on it.
 //!
-//! Reconciliation runs at startup, when an operator unfences a volume, and periodically. It
+//! Reconciliation runs at startup, when a volume is reopened or unfenced, and periodically. It
 //! iterates over the stripes that the catalog places on the volume. A shard that is absent from the
 //! volume's index is passed to [`super::damage`], which verifies and reports it.
 //!
@@ -38,8 +38,7 @@ use pacsvault_volume::ShardVolume;
 use super::{
     damage::{DamageReporter, SHARDS_PER_REPORT_MAX, is_recorded_on},
     pacing::{PASS_PAGE_PAUSE, pass_interval},
-    scrub::Scrubber,
-    volumes::{Eligibility, ManagedVolume, ManagedVolumes, VolumeTrust},
+    volumes::{Eligibility, ManagedVolume, ManagedVolumes},
 };
 use crate::catalog_reader::catalog_read_failed;
 
@@ -47,11 +46,11 @@ use crate::catalog_reader::catalog_read_failed;
 const PAGE_STRIPES: usize = 500;
 /// The pause between pages while the volume waits to enter service.
 const PAGE_PAUSE: Duration = Duration::from_millis(5);
-/// The longest pause between two checks of whether a volume needs a write test or a reconciliation.
+/// The longest pause between two checks of whether a volume needs a reconciliation.
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// The minimum number of times that each volume is polled within `lost_after`. The leader fences a
-/// volume that stays out of service for that long, so an unfenced volume must be noticed, tested
-/// and reconciled well before then.
+/// volume that stays out of service for that long, so an unfenced volume must be noticed and
+/// reconciled well before then.
 const POLLS_BEFORE_LOST: u32 = 4;
 
 /// Compares the volumes of this node with the catalog.
@@ -59,9 +58,7 @@ pub(crate) struct Reconciler {
     env: SharedEnv,
     replica: Arc<dyn Replica>,
     volumes: Arc<ManagedVolumes>,
-    trust: Arc<dyn VolumeTrust>,
     damage: Arc<DamageReporter>,
-    scrubber: Arc<Scrubber>,
 }
 
 impl Reconciler {
@@ -69,17 +66,13 @@ impl Reconciler {
         env: SharedEnv,
         replica: Arc<dyn Replica>,
         volumes: Arc<ManagedVolumes>,
-        trust: Arc<dyn VolumeTrust>,
         damage: Arc<DamageReporter>,
-        scrubber: Arc<Scrubber>,
     ) -> Self {
         Self {
             env,
             replica,
             volumes,
-            trust,
             damage,
-            scrubber,
         }
     }
 
@@ -102,30 +95,6 @@ impl Reconciler {
             reconciled_at: Duration::ZERO,
         };
         worker::run(self.env.as_ref(), task).await;
-    }
-
-    /// Runs a write test on a volume that failed in an earlier run of the process, once an operator
-    /// has unfenced it. If the test passes, trusts the volume again and starts a full scrub.
-    async fn test_unfenced_volume(&self, id: VolumeId, managed: &ManagedVolume) {
-        if self.trust.is_trusted(id) || self.volumes.layout_state(id) != Some(VolumeState::Down) {
-            return;
-        }
-        let Some(disk) = managed.volume.as_disk() else {
-            return;
-        };
-        match disk.probe_writes().await {
-            Ok(()) => {
-                pacsvault_model::sometimes!(
-                    "recovery: previously failed volume passed its write probe"
-                );
-                tracing::info!(volume = %id, "volume accepts writes again");
-                self.trust.trust(id);
-                if let Err(error) = self.scrubber.scrub_now(Some(id)) {
-                    tracing::warn!(volume = %id, error = %error, "cannot start a scrub of the volume");
-                }
-            }
-            Err(error) => tracing::warn!(volume = %id, %error, "volume still fails the write test"),
-        }
     }
 
     /// Compares one volume with the catalog. Returns the number of shards that were reported as
@@ -236,7 +205,6 @@ impl Worker for ReconcileWorker<'_> {
         let interval = reconciler.replica.config().healing.reconcile_interval;
         let next_due =
             self.reconciled_at + pass_interval(interval, self.managed.volume.status().shards);
-        reconciler.test_unfenced_volume(id, self.managed).await;
         if reconciler.volumes.layout_state(id) == Some(VolumeState::Fenced) {
             reconciled.store(false, Ordering::Release);
         }

@@ -3,8 +3,7 @@
 //! # Invariants
 //!
 //! A volume is compared with the catalog only while the catalog assigns it to this node and the
-//! volume is healthy. A volume that has failed, even in an earlier run of the process, is not
-//! healthy until it is trusted again (see `VolumeTrust`).
+//! volume has not failed.
 
 use std::{
     collections::BTreeMap,
@@ -16,14 +15,6 @@ use pacsvault_model::{health::report::ScrubStatus, ids::VolumeId, layout::Volume
 use pacsvault_volume::ShardVolume;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
-
-/// Records which volumes of this node have failed in an earlier run of the process.
-pub trait VolumeTrust: Send + Sync + 'static {
-    /// Returns `false` if `volume` failed in an earlier run and has not been trusted again.
-    fn is_trusted(&self, volume: VolumeId) -> bool;
-    /// Trusts `volume` again, after an operator has unfenced it and it has passed a write test.
-    fn trust(&self, volume: VolumeId);
-}
 
 /// Whether a volume may be compared with the catalog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,19 +60,16 @@ impl ManagedVolume {
 /// All volumes of this node.
 pub(crate) struct ManagedVolumes {
     replica: Arc<dyn Replica>,
-    trust: Arc<dyn VolumeTrust>,
     volumes: Mutex<BTreeMap<VolumeId, Arc<ManagedVolume>>>,
 }
 
 impl ManagedVolumes {
     pub(crate) fn new(
         replica: Arc<dyn Replica>,
-        trust: Arc<dyn VolumeTrust>,
         volumes: BTreeMap<VolumeId, Arc<dyn ShardVolume>>,
     ) -> Self {
         let managed = Self {
             replica,
-            trust,
             volumes: Mutex::default(),
         };
         volumes
@@ -127,14 +115,11 @@ impl ManagedVolumes {
             .map(|entry| entry.state)
     }
 
-    /// Returns `false` if the volume has failed in this run of the process, or failed in an earlier
-    /// run and has not been trusted again. Scrubbing and compaction write to the volume, so they
-    /// run only while this returns `true`.
+    /// Returns `false` while the volume has failed. Scrubbing and compaction write to the volume, so
+    /// they run only while this returns `true`.
     pub(crate) fn is_healthy(&self, id: VolumeId) -> bool {
-        let has_failed = self
-            .get(id)
-            .is_none_or(|managed| managed.volume.status().state == VolumeState::Fenced);
-        !has_failed && self.trust.is_trusted(id)
+        self.get(id)
+            .is_some_and(|managed| !managed.volume.has_failed())
     }
 
     pub(crate) fn eligibility(&self, id: VolumeId) -> Eligibility {

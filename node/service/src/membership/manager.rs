@@ -9,6 +9,8 @@
 //! - A node that may have been admitted to a cluster never initializes one. It stores the address
 //!   of a seed (a node through which it joins) before it sends a join request there, and removes
 //!   the address only when the request has certainly had no effect.
+//! - A node with volumes from an earlier data directory joins only a cluster that knows them, and
+//!   initializes none. Garbage collection would otherwise delete their shards.
 //! - A cluster is initialized only at an operator's request, with the profiles of that request. A
 //!   node that crashed during initialization waits for the operator to repeat the request.
 
@@ -25,7 +27,7 @@ use pacsvault_model::{
         Command, Outcome, Rejection,
         command::{GovernanceCommand, JoinNode},
     },
-    ids::{DisplayDuration, LogIndex, NodeId, WallMillis},
+    ids::{DisplayDuration, LogIndex, NodeId, VolumeId, WallMillis},
     layout::{
         Profile,
         plan::{Topology, defaults_for},
@@ -37,7 +39,8 @@ use pacsvault_model::{
 use pacsvault_ports::{
     env::SharedEnv,
     peer::{
-        Class, ErrorCode, GetStatus, JoinResult, Peer, PeerExt, Principal, RequestError, Target,
+        Class, ErrorCode, Freshness, GetStatus, JoinResult, Peer, PeerExt, Principal, RequestError,
+        Target,
     },
 };
 
@@ -298,6 +301,12 @@ impl MembershipManager {
                     .to_owned(),
             );
         }
+        if let Some(volume) = self.inherited_volumes().first() {
+            return already_member(format!(
+                "volume {volume} of this node belongs to an existing cluster; join that cluster, \
+                 or see docs/runbooks/catalog-lost.md"
+            ));
+        }
         if let Some(seed) = self.registry.pending_joins()?.first() {
             return already_member(format!(
                 "this node has sent a join request to {seed} and may already be a member of that \
@@ -442,6 +451,7 @@ impl MembershipManager {
             let text = format!("{} is not a member of the cluster yet", seed.address);
             return Err(RequestError::new(Class::Retry, ErrorCode::NotMember, text));
         }
+        self.check_inherited_volumes(seed).await?;
         let Some(attempt) = self.record_pending_join(seed).await? else {
             return Ok(());
         };
@@ -481,6 +491,33 @@ impl MembershipManager {
             self.clear_pending_join(seed).await?;
         }
         Err(error)
+    }
+
+    fn inherited_volumes(&self) -> Vec<VolumeId> {
+        self.launcher.volumes.inherited(self.identity.incarnation)
+    }
+
+    /// Fails unless the cluster of `seed` knows the volumes from this node's earlier data directory.
+    async fn check_inherited_volumes(&self, seed: &Target) -> Result<(), RequestError> {
+        let mut unknown = self.inherited_volumes();
+        if !unknown.is_empty() {
+            let request = Freshness::Linearizable;
+            let layout = self.peer.invoke(seed, request, JOIN_TIMEOUT).await?;
+            unknown.retain(|volume| !layout.volumes.contains_key(volume));
+        }
+        let Some(volume) = unknown.first() else {
+            return Ok(());
+        };
+        let text = format!(
+            "cannot join the cluster: its catalog does not know volume {volume}, which may hold \
+             the data of another cluster; configure an empty directory, or see \
+             docs/runbooks/catalog-lost.md"
+        );
+        Err(RequestError::new(
+            Class::Reject,
+            ErrorCode::JoinRejected,
+            text,
+        ))
     }
 
     /// Durably records that a join request is about to be sent to `seed`. Returns `None` if this

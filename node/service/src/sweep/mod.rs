@@ -320,15 +320,6 @@ impl ErasureSweeper {
         unswept
     }
 
-    /// Returns whether a volume has failed, in this run of the process or an earlier one.
-    fn has_failed(&self, id: VolumeId) -> bool {
-        let is_poisoned = self
-            .volumes
-            .get(id)
-            .is_none_or(|local| local.volume.status().state == VolumeState::Fenced);
-        is_poisoned || self.volumes.previous_failure(id).is_some()
-    }
-
     /// Returns whether `store` is a volume that the cluster has fenced and that cannot be swept.
     fn is_retired(&self, replica: &dyn Replica, store: Store) -> bool {
         let Store::Volume(id) = store else {
@@ -338,7 +329,7 @@ impl ErasureSweeper {
             let volume = layout.volumes.get(&id);
             volume.is_some_and(|volume| volume.state == VolumeState::Fenced)
         });
-        is_fenced && self.has_failed(id)
+        is_fenced && self.volumes.has_failed(id)
     }
 
     fn explain_unswept(
@@ -415,7 +406,10 @@ impl ErasureSweeper {
                 None => Ok(()),
             },
             Store::Volume(id) => {
-                let local = self.volumes.get(id).filter(|_| !self.has_failed(id));
+                let local = self
+                    .volumes
+                    .get(id)
+                    .filter(|_| !self.volumes.has_failed(id));
                 let local = local.ok_or("the volume has failed and accepts no writes")?;
                 let sweep = VolumeSweep {
                     env: &self.env,

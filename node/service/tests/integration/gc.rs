@@ -13,14 +13,15 @@ use pacsvault_model::{
     catalog::{Command, Outcome, Relocate, command::GovernanceCommand},
     checksum::chunk_crcs,
     ids::{Digest, NodeId, ShardIndex, StripeIndex, VolumeId, WallMillis, WriteId},
-    layout::{NodeState, VolumeState, profile::Code},
+    layout::{NodeState, profile::Code},
     limits::{RELOCATE_WINDOW_MILLIS, WRITE_WINDOW_MILLIS},
+    merkle::root_from_path,
     shard::{ShardHeader, ShardId},
 };
 use pacsvault_ports::{
     BoxFuture,
     env::{Env, Job, MonoTime},
-    peer::{Class, ErrorCode, InitCluster, PutShard, Request},
+    peer::{ErrorCode, PutShard, Request},
 };
 use pacsvault_runtime::TokioEnv;
 use pacsvault_service::{LocalVolume, Membership, MembershipOrigin};
@@ -75,10 +76,10 @@ fn header(write_id: WriteId, data: &[u8]) -> ShardHeader {
             stripe: StripeIndex(0),
             shard: ShardIndex(0),
         },
-        code: Code::new(2, 1).unwrap(),
-        stripe_bytes: 2 * data.len() as u64,
+        code: Code::new(4, 2).unwrap(),
+        stripe_bytes: 4 * data.len() as u64,
         digest: Digest::of(data),
-        merkle_path: vec![Digest([9; 32]); 2],
+        merkle_path: vec![Digest([9; 32]); 3],
         chunk_crcs: chunk_crcs(data),
         label: Bytes::new(),
     }
@@ -314,64 +315,6 @@ async fn put_shard(
         .call(Request::PutShard(Box::new(put)))
         .await
         .map(drop)
-}
-
-#[tokio::test]
-async fn previously_failed_volume_is_taken_out_of_service() {
-    let local = local_volume();
-    // There is no cluster yet. The volume rejects writes immediately, and is fenced as soon as a
-    // Raft log exists.
-    let replica = FakeReplica::new(1, catalog::Replica::new());
-    let fixture = TestNode::new(&replica, &Arc::default(), &[], vec![local.clone()]);
-    fixture
-        .node
-        .volumes()
-        .mark_previously_failed(volume(0), "failed in an earlier run");
-    let error = put_as_client(&fixture, volume(0), write_id_at(START, 1))
-        .await
-        .unwrap_err();
-    assert_eq!(
-        (error.class, error.code),
-        (Class::Retry, ErrorCode::VolumeReadOnly)
-    );
-    assert!(stored_writes(&local).await.is_empty());
-    assert_eq!(
-        fixture.node.volumes().statuses()[0].state,
-        VolumeState::Fenced
-    );
-
-    fixture
-        .call(Request::InitCluster(InitCluster {
-            profiles: vec![catalog::profile()],
-            client_time: None,
-            development_policy: true,
-        }))
-        .await
-        .unwrap();
-    wait_until(|| {
-        replica
-            .layout()
-            .is_some_and(|layout| layout.volumes[&volume(0)].state == VolumeState::Fenced)
-    })
-    .await;
-    assert_eq!(
-        put_as_client(&fixture, volume(0), write_id_at(START, 1))
-            .await
-            .unwrap_err()
-            .code,
-        ErrorCode::VolumeReadOnly
-    );
-    // Operators see the fenced state and its reason. Heartbeats do not carry that state, because
-    // the leader would fence the volume again as soon as an operator unfenced it.
-    let status = fixture.node.volumes().statuses().remove(0);
-    assert_eq!(
-        (status.state, status.reason.as_str()),
-        (VolumeState::Fenced, "failed in an earlier run")
-    );
-    assert_eq!(
-        fixture.node.volumes().local_statuses()[0].state,
-        VolumeState::Down
-    );
 }
 
 /// Returns the command that moves the first shard of a write from one volume to another.
@@ -887,6 +830,33 @@ async fn window_restarts_if_a_stale_copy_was_used_again() {
     assert_eq!(collect(START).await, 0);
     fixture.advance(DEFAULT_WINDOW);
     assert_eq!(collect(START + 2 * RELOCATE_WINDOW_MILLIS).await, 1);
+}
+
+#[tokio::test]
+async fn stale_copy_leaves_the_window_only_after_its_stripe_is_verified() {
+    let local = local_volume();
+    let (replica, member, write_id) = member_with_relocated_shard(&local).await;
+    let fixture = WindowFixture::new(replica.clone(), member, local);
+    assert_applied(&replica, START, Command::JoinNode(catalog::join(6)));
+    assert_applied(
+        &replica,
+        START,
+        relocate(write_id, spare(0), ALL, volume(6)),
+    );
+    let own = header(write_id, &[5; SHARD_BYTES]);
+    let root = root_from_path(own.digest, ShardIndex(0), 6, &own.merkle_path);
+    let set_root = |root| *fixture.member.peers.verified_root.lock() = root;
+    let collect = |round: u64| {
+        let time = START + 2 * round * RELOCATE_WINDOW_MILLIS;
+        collect_after_window(&replica, &fixture.member, &fixture.local, time)
+    };
+    fixture.fill(START, 100).await;
+    assert_eq!(collect(0).await, 0, "only the catalog reports the shards");
+    set_root(Some(Digest([1; 32])));
+    assert_eq!(collect(1).await, 0, "the other shards have been replaced");
+    set_root(root);
+    assert_eq!(collect(2).await, 1);
+    assert!(!fixture.reports(ErrorCode::WindowShortened));
 }
 
 #[tokio::test]

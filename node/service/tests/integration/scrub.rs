@@ -19,7 +19,7 @@ use pacsvault_model::{
     catalog::{Command, Outcome, Relocate},
     encryption::content_bytes,
     health::report::ScrubStatus,
-    ids::{NodeId, ShardIndex, StripeIndex, VolumeId, WallMillis},
+    ids::{NodeId, ShardIndex, StripeIndex, WallMillis},
     shard::{ShardHeader, ShardId, build_headers},
 };
 use pacsvault_ports::{
@@ -30,9 +30,7 @@ use pacsvault_ports::{
         ErrorCode, GetShard, Principal, Reply, Request, Service, ShardVerification, VerifyShards,
     },
 };
-use pacsvault_repair::maintenance::{
-    Maintenance, MaintenanceParts, VolumeTrust, scrub_history::ScrubHistory,
-};
+use pacsvault_repair::maintenance::{Maintenance, MaintenanceParts, scrub_history::ScrubHistory};
 use pacsvault_runtime::{TokioEnv, simulated::SimulatedEnv};
 use pacsvault_service::{Dispatcher, LocalVolume, Membership, MembershipOrigin};
 use pacsvault_simdisk::SimDisk;
@@ -49,20 +47,6 @@ use crate::support::{
 /// segment.
 const SHARD_BYTES: usize = 20_000;
 const DAY_MILLIS: u64 = 24 * 3_600_000;
-
-/// Reports the volume as failed while the flag is set.
-#[derive(Default)]
-struct FailureFlag(AtomicBool);
-
-impl VolumeTrust for FailureFlag {
-    fn is_trusted(&self, _: VolumeId) -> bool {
-        !self.0.load(Ordering::Relaxed)
-    }
-
-    fn trust(&self, _: VolumeId) {
-        self.0.store(false, Ordering::Relaxed);
-    }
-}
 
 fn formatted_disk() -> Arc<SimDisk> {
     let disk = SimDisk::new(pacsvault_simdisk::Options::default(), 1);
@@ -151,7 +135,6 @@ struct MaintenanceFixture {
     disk: Arc<SimDisk>,
     replica: Arc<FakeReplica>,
     volume: Arc<Volume>,
-    failure_flag: Arc<FailureFlag>,
 }
 
 impl MaintenanceFixture {
@@ -170,7 +153,6 @@ impl MaintenanceFixture {
             disk,
             replica,
             volume,
-            failure_flag: Arc::default(),
         }
     }
 
@@ -187,7 +169,6 @@ impl MaintenanceFixture {
             env: self.env.clone(),
             replica: self.replica.clone(),
             volumes: BTreeMap::from([(volume(0), self.volume.clone() as Arc<dyn ShardVolume>)]),
-            trust: self.failure_flag.clone(),
         })
     }
 
@@ -202,8 +183,17 @@ impl MaintenanceFixture {
             disk,
             replica: self.replica.clone(),
             volume,
-            failure_flag: Arc::default(),
         }
+    }
+
+    /// Makes the disk reject writes, and lets the volume find out.
+    async fn fail_disk(&self) {
+        self.disk.set_read_only(true);
+        let (header, data) = shards(99).1.swap_remove(0);
+        self.volume
+            .put(header, data, Purpose::Client)
+            .await
+            .unwrap_err();
     }
 
     fn segment_name(&self) -> String {
@@ -374,7 +364,7 @@ async fn missing_shard_is_reported() {
     );
     // Nothing is reported for a volume that has failed.
     commit_write(&fixture.replica, 5);
-    fixture.failure_flag.0.store(true, Ordering::Relaxed);
+    fixture.fail_disk().await;
     sleep(Duration::from_secs(3600)).await;
     assert_eq!(persisted_mask(&fixture.replica, 5), ALL);
 }
@@ -419,40 +409,18 @@ async fn damage_is_not_reported_for_volume_of_another_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unfenced_volume_is_tested_and_reconciled_before_use() {
+async fn failed_volume_is_reopened_and_reconciled_when_its_disk_works() {
     let fixture = MaintenanceFixture::new(3, START).await;
-    // Simulate a volume that failed in an earlier run of the process and lost one shard.
-    fixture.disk.create("volume.poisoned", 0).unwrap();
-    fixture.failure_flag.0.store(true, Ordering::Relaxed);
+    fixture.fail_disk().await;
+    // The volume has lost this shard.
     commit_write(&fixture.replica, 4);
-    let fence = Command::ForceFenceVolume { volume: volume(0) };
-    fixture.replica.apply(START, vec![fence]);
     let maintenance = fixture.maintenance(Duration::from_secs(14 * 24 * 3600));
     maintenance.start();
     sleep(Duration::from_secs(60)).await;
-    assert!(
-        !maintenance.is_reconciled(volume(0)) && !fixture.failure_flag.is_trusted(volume(0)),
-        "the volume has not been unfenced yet"
-    );
-    fixture
-        .replica
-        .apply(START, vec![Command::UnfenceVolume { volume: volume(0) }]);
-    // The volume stays out of service while writes to it fail.
-    fixture
-        .disk
-        .set_shortage(Some(pacsvault_simdisk::ResourceShortage::Descriptors));
+    assert!(!maintenance.is_reconciled(volume(0)) && fixture.volume.has_failed());
+    fixture.disk.set_read_only(false);
     sleep(Duration::from_secs(20)).await;
-    assert!(!fixture.failure_flag.is_trusted(volume(0)));
-    fixture.disk.set_shortage(None);
-    sleep(Duration::from_secs(20)).await;
-    assert!(maintenance.is_reconciled(volume(0)) && fixture.failure_flag.is_trusted(volume(0)));
-    assert!(
-        !fixture
-            .disk
-            .list_files()
-            .unwrap()
-            .contains(&"volume.poisoned".to_owned())
-    );
+    assert!(maintenance.is_reconciled(volume(0)) && !fixture.volume.has_failed());
     assert_eq!(
         (
             persisted_mask(&fixture.replica, 3),
@@ -467,7 +435,6 @@ async fn unfenced_volume_is_tested_and_reconciled_before_use() {
 async fn unfenced_volume_returns_before_a_short_lost_after_expires() {
     let lost_after = Duration::from_secs(2);
     let fixture = MaintenanceFixture::new(1, START).await;
-    fixture.failure_flag.0.store(true, Ordering::Relaxed);
     fixture
         .replica
         .apply(START, vec![Command::ForceFenceVolume { volume: volume(0) }]);
@@ -483,7 +450,6 @@ async fn unfenced_volume_returns_before_a_short_lost_after_expires() {
         .apply(START, vec![Command::UnfenceVolume { volume: volume(0) }]);
     sleep(lost_after / 2).await;
 
-    assert!(fixture.failure_flag.is_trusted(volume(0)));
     assert!(maintenance.is_reconciled(volume(0)));
 }
 
@@ -630,6 +596,7 @@ async fn corrupt_shard_is_detected_by_reads_and_verification() {
         offset_bytes: 0,
         len_bytes: SHARD_BYTES as u64,
         background: false,
+        relay: false,
     };
     let gateway = Principal::Gateway("gateway-1".to_owned());
     let error = Dispatcher(fixture.node.clone())

@@ -138,6 +138,7 @@ impl Fill<'_> {
                 len_bytes: commit.code.shard_bytes(record.stripe_bytes),
                 // A fill serves clients, so it must not spend the egress budget of repair.
                 background: !layout.is_object_store(volume),
+                relay: false,
             };
             let Ok(shard) = host.peer.invoke(&target, get, SHARD_DEADLINE).await else {
                 self.failed_volumes.lock().insert(volume);

@@ -530,7 +530,7 @@ fn crash_during_checkpoint_save_preserves_state() {
             saved.unwrap();
             break;
         }
-        crash_points.insert(crash::at_power_loss());
+        crash_points.insert(crash::last());
         for seed in 0..20 {
             let disk = disk.crash_image(seed);
             let (store, report) = open(&disk, 2).unwrap();

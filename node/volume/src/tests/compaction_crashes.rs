@@ -95,7 +95,7 @@ fn check_recovery(
         disk.crash_at(disk.op_count() + 1 + (seed + 3 * round) % 9);
         let _ = compact_fully(&store);
         if disk.is_dead() {
-            crash_points.insert(crash::at_power_loss());
+            crash_points.insert(crash::last());
         }
         drop(store);
         disk = disk.crash(seed + round);
@@ -137,7 +137,7 @@ fn crash_at_every_operation(crash_points: &mut BTreeSet<&'static str>) {
                 result.unwrap();
                 break;
             }
-            crash_points.insert(crash::at_power_loss());
+            crash_points.insert(crash::last());
             for salt in 0..2 {
                 check_recovery(
                     disk.crash_image(seed * 10_000 + crash_op * 10 + salt),

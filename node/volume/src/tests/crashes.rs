@@ -200,7 +200,7 @@ fn check_recovery(
             );
         });
         if disk.is_dead() {
-            crash_points.insert(crash::at_power_loss());
+            crash_points.insert(crash::last());
         }
         drop(result);
         disk = disk.crash(seed + round);
@@ -250,7 +250,7 @@ fn acknowledged_writes_survive_crash_at_every_operation() {
                 result.unwrap();
                 break;
             }
-            crash_points.insert(crash::at_power_loss());
+            crash_points.insert(crash::last());
             for salt in 0..3 {
                 check_recovery(
                     disk.crash_image(seed * 10_000 + crash_op * 10 + salt),
@@ -304,7 +304,7 @@ fn crash_in_prepared_scenarios(crash_points: &mut BTreeSet<&'static str>) {
             if !disk.is_dead() {
                 break;
             }
-            crash_points.extend([crash::last(), crash::at_power_loss()]);
+            crash_points.insert(crash::last());
             let crashed_disk = disk.crash(crash_op);
             if open(&crashed_disk, 5).is_err() {
                 Store::format(&crashed_disk, &identity()).unwrap();
@@ -419,15 +419,12 @@ fn crash_in_prepared_scenarios(crash_points: &mut BTreeSet<&'static str>) {
     crash_at_every_operation(&half_formatted, &|disk| {
         drop(Store::format(disk, &identity()))
     });
-    crash_at_every_operation(&formatted_disk, &|disk| {
-        if let Ok((store, _)) = open(disk, 1) {
-            disk.fail(OpKind::Sync, 1, ErrorKind::Other);
-            let _ = put(&store, 1, 100);
-        }
-        if let Ok((store, _)) = open(disk, 2) {
-            let _ = store.clear_poison_marker();
-        }
-    });
+    let corrupt_identity = || {
+        let disk = formatted_disk();
+        assert!(disk.flip_bit(crate::format::IDENTITY_NAME, 40, 0));
+        disk
+    };
+    crash_at_every_operation(&corrupt_identity, &|disk| drop(open(disk, 1)));
     crash_at_every_operation(&formatted_disk, &|disk| {
         if let Ok((store, _)) = open(disk, 1) {
             disk.fail(OpKind::Create, 1, ErrorKind::StorageFull);

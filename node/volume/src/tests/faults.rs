@@ -191,20 +191,54 @@ fn failed_sync_or_write_poisons_volume() {
             shard(1, 9000).1,
             "reads must still succeed"
         );
-        assert_eq!(
-            store.status().state,
-            pacsvault_model::layout::VolumeState::Fenced
-        );
+        assert_eq!(store.status().state, VolumeState::Down);
         for seed in 0..20 {
             let disk = disk.crash_image(seed);
-            let (store, recovery) = open(&disk, 2).unwrap();
+            let (store, _) = open(&disk, 2).unwrap();
             assert_eq!(read_data(&store, 1).unwrap(), shard(1, 9000).1);
-            if recovery.was_poisoned {
-                store.clear_poison_marker().unwrap();
-            }
             put(&store, 2, 9000).unwrap();
             assert_eq!(read_data(&store, 2).unwrap(), shard(2, 9000).1);
         }
+    }
+}
+
+#[test]
+fn reopened_volume_acknowledges_only_durable_data() {
+    for (kind, seed) in [OpKind::Sync, OpKind::Write].into_iter().cycle().zip(0..40) {
+        let disk = formatted_disk().crash_image(seed);
+        let (store, _) = open(&disk, 1).unwrap();
+        put(&store, 1, 9000).unwrap();
+        disk.fail(kind, 1, ErrorKind::Other);
+        put(&store, 2, 9000).unwrap_err();
+        let store = store.reopen(2).unwrap();
+        // The failed write may be in the cache only, so it must not be taken for a duplicate.
+        put(&store, 2, 9000).unwrap();
+        let (store, _) = open(&disk.crash(seed), 3).unwrap();
+        for number in [1, 2] {
+            assert_eq!(read_data(&store, number).unwrap(), shard(number, 9000).1);
+        }
+    }
+}
+
+#[test]
+fn read_only_disk_serves_reads_until_it_can_be_reopened() {
+    let disk = formatted_disk();
+    put(&open(&disk, 1).unwrap().0, 1, 9000).unwrap();
+    disk.set_read_only(true);
+    let (store, _) = open(&disk, 2).unwrap();
+    assert_eq!(read_data(&store, 1).unwrap(), shard(1, 9000).1);
+    assert_eq!(store.status().state, VolumeState::Down);
+    assert!(store.reopen(3).is_err());
+    disk.set_read_only(false);
+    put(&store.reopen(4).unwrap(), 2, 9000).unwrap();
+}
+
+#[test]
+fn corrupt_copy_of_the_identity_is_restored() {
+    let disk = formatted_disk();
+    for offset in [40, 4096 + 40, 40] {
+        assert!(disk.flip_bit(crate::format::IDENTITY_NAME, offset, 0));
+        assert_eq!(open(&disk, offset).unwrap().1.identity, identity());
     }
 }
 
@@ -230,6 +264,7 @@ fn deleted_file_fences_the_volume() {
             }
             detect(&store);
             assert_eq!(store.status().state, VolumeState::Fenced, "{prefix}");
+            assert!(store.reopen(2).is_err(), "the open files must stay open");
             assert_eq!(read_data(&store, 1).unwrap(), shard(1, 9000).1);
         }
     }
@@ -505,8 +540,7 @@ fn resource_exhaustion_rejects_writes_without_fencing_volume() {
         let stored = write(&store, 200);
         assert_eq!(stored.len(), stored_during_shortage.len() + 12);
         for seed in 0..3 {
-            let (store, recovery) = open(&disk.crash_image(seed), 2).unwrap();
-            assert!(!recovery.was_poisoned);
+            let (store, _) = open(&disk.crash_image(seed), 2).unwrap();
             for &number in stored.iter().filter(|number| **number >= 6) {
                 assert_eq!(
                     read_data(&store, number).unwrap(),

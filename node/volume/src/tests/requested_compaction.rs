@@ -87,7 +87,7 @@ pub(super) fn crash_at_every_operation() -> BTreeSet<&'static str> {
             result.unwrap();
             break;
         }
-        crash_points.insert(crash::at_power_loss());
+        crash_points.insert(crash::last());
         for salt in 0..3 {
             let image = disk.crash_image(operation * 10 + salt);
             let recovered = open_simulated(&image, 2);

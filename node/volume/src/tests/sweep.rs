@@ -205,7 +205,7 @@ fn sweep_survives_crash_at_every_operation() {
                 assert_eq!(result.unwrap(), SweepStep::Finished);
                 break;
             }
-            crash_points.insert(crash::at_power_loss());
+            crash_points.insert(crash::last());
             let context = format!("seed {seed}, operation {crash_op}");
             let disk = disk.crash(crash_op);
             let (store, _) = open(&disk, 3).unwrap();

@@ -132,6 +132,7 @@ fn layout(code: Code) -> Layout {
         capacity_bytes: 1 << 40,
         state: VolumeState::Up,
         draining: false,
+        fenced_automatically: false,
     });
     let profile = |name: &str, version, code| Profile {
         name: name.parse().expect("a name"),

@@ -393,6 +393,10 @@ fn governance_commands() -> Vec<Sample> {
         ),
         ("`restore`", Restore(study())),
         ("`revert`", Revert(instance(), restore_point)),
+        (
+            "`review_version`",
+            GovernanceCommand::ReviewVersion(instance(), VersionNumber(1)),
+        ),
         ("`revoke_share`", RevokeShare(study(), "id".into())),
         (
             "`begin_migration`",

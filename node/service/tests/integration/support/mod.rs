@@ -32,7 +32,7 @@ use pacsvault_ports::{
     kv::CheckpointFile,
     peer::{
         Class, ErrorCode, Freshness, JoinResult, NodeStatus, Peer, Principal, Reply, Request,
-        RequestError, Service, Target,
+        RequestError, Service, ShardVerification, Target,
     },
 };
 use pacsvault_runtime::TokioEnv;
@@ -345,6 +345,8 @@ pub struct FakePeers {
     pub forwarded: Arc<Mutex<Vec<String>>>,
     /// A real node that is reachable at [`NEIGHBOR_ADDRESS`].
     pub neighbor: Mutex<Weak<Node>>,
+    /// The Merkle root that every other node finds when it verifies a shard.
+    pub verified_root: Mutex<Option<Digest>>,
 }
 
 pub const NEIGHBOR_ADDRESS: &str = "neighbor:1";
@@ -363,6 +365,10 @@ impl Peer for FakePeers {
             Some(catalog::join(0).name),
             "the node would mistake its own response for that of another node"
         );
+        if let (Request::VerifyShards(_), Some(root)) = (&request, *self.verified_root.lock()) {
+            let results = vec![ShardVerification::Valid(root)];
+            return Box::pin(async { Ok(Reply::VerifyShards(results)) });
+        }
         let behavior = self.behaviors.lock().get(&target.address).copied();
         let forwarded = self.forwarded.clone();
         let address = target.address.clone();
