@@ -35,7 +35,7 @@ examples:
 
 
 def parse_options():
-    faults = "".join(f"  {name:16}{function.__doc__}\n" for name, function in FAULTS.items())
+    faults = "".join(f"  {name:18}{function.__doc__}\n" for name, function in FAULTS.items())
     layout = {"epilog": f"faults:\n{faults}\n{EXAMPLES}", "formatter_class": argparse.RawDescriptionHelpFormatter}
     parser = argparse.ArgumentParser("cargo xtask chaos", description=__doc__, **layout)
     add = parser.add_argument

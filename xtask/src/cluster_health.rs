@@ -117,16 +117,7 @@ impl HealthReport {
             .filter(|_| self.number("rate_bytes_per_s") >= 1 << 20);
         let eta = eta_s.map_or_else(String::new, |eta| format!(", {eta} s remaining"));
         let rate = format_size(self.number("rate_bytes_per_s"));
-        // The limit covers reads and writes together. A node without client load has no limit,
-        // which it reports as 0.
-        let rate_limit = self
-            .rows("nodes")
-            .filter_map(|node| node["repair_rate_limit_bytes_per_s"].as_u64())
-            .filter(|rate| *rate > 0);
-        let rate_limit = rate_limit.min().map_or_else(String::new, |rate| {
-            format!(" (limit: {}/s per node)", format_size(rate))
-        });
-        format!("Repairing at {rate}/s{rate_limit}{eta}{lowest}")
+        format!("Repairing at {rate}/s{eta}{lowest}")
     }
 
     /// Describes the outstanding repair work and why it is waiting, for use in a timeout error.
@@ -353,7 +344,6 @@ mod tests {
         HealthReport(json!({
             "below_target": {"stripes": stripes_below_target}, "pending": [{"cause": cause, "stripes": 2}], "rate_bytes_per_s": 5 << 20,
             "redundancy": [{"failures_tolerated": null, "content_bytes": 0}, {"failures_tolerated": 1, "content_bytes": 3 << 20}], "eta_s": 7,
-            "nodes": [{"repair_rate_limit_bytes_per_s": null}, {"repair_rate_limit_bytes_per_s": 0}, {"repair_rate_limit_bytes_per_s": 2 << 20}],
             "volumes": [{"id": "aa", "node": "a1"}, {"id": "bb", "node": "b1"}],
         }))
     }
@@ -373,8 +363,7 @@ mod tests {
         let summary = sample_report(1, "repair").summary();
         assert_eq!(
             summary,
-            "Repairing at 5.0 MiB/s (limit: 2.0 MiB/s per node), 7 s remaining; 3.0 MiB tolerates \
-             1 node failure"
+            "Repairing at 5.0 MiB/s, 7 s remaining; 3.0 MiB tolerates 1 node failure"
         );
     }
 

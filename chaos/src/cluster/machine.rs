@@ -152,8 +152,8 @@ pub(crate) struct NodeProcess {
 impl NodeProcess {
     /// Returns the shards on each volume whose contents are known exactly.
     ///
-    /// This excludes a volume that is poisoned (has stopped writing after a disk failure), was
-    /// poisoned before a restart, or has just rejected a write. The last batch of such a volume
+    /// This excludes a volume that is poisoned (has stopped writing after a disk failure) or
+    /// has just rejected a write. The last batch of such a volume
     /// returned an error, so the puts and deletes of that batch may or may not be on disk.
     pub(crate) fn stored_shards(&self) -> BTreeMap<VolumeId, BTreeSet<ShardId>> {
         let list_shards = |volume: &Arc<Volume>| {

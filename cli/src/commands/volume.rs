@@ -90,8 +90,7 @@ async fn unfence(context: &Context, client: &Client, volume: VolumeId) -> Result
             Some(VolumeState::Fenced) => {
                 let reason = reported_reason(&client.admin().status().await).unwrap_or_default();
                 let text = format!("volume {volume} was fenced again by its node: {reason}");
-                let hint = "restart the node so that it reopens the volume; if the volume fails \
-                            again, replace its disk";
+                let hint = "keep the node running, and follow docs/runbooks/volume-down.md";
                 return Err(Failure::new(ErrorCode::VolumeFenced, text).with_hint(hint));
             }
             Some(VolumeState::Down) | None => tokio::time::sleep(POLL_INTERVAL).await,

@@ -12,11 +12,12 @@ use std::{
 
 use futures::future::join_all;
 use pacsvault_model::{
-    catalog::CommittedVersion,
-    catalog::Rejection,
+    catalog::{CommittedVersion, Rejection},
     codec::Coder,
-    ids::WallMillis,
-    ids::{LayoutVersion, LogIndex, NodeId, ObjectKey, SiteName, VersionNumber, VolumeId, WriteId},
+    ids::{
+        LayoutVersion, LogIndex, NodeId, ObjectKey, SiteName, VersionNumber, VolumeId, WallMillis,
+        WriteId,
+    },
     layout::{
         Layout, Node, NodeState, Profile,
         placement::{self, Placer},

@@ -89,7 +89,6 @@ pub fn health(health: &Health, layout: Option<&Layout>) -> Value {
     let nodes = health.nodes.iter().map(|node| {
         json!({
             "id": node.node, "name": name(NodeId(node.node)), "heartbeat_age_ms": node.heartbeat_age_millis,
-            "repair_rate_limit_bytes_per_s": node.repair_limit_bytes_per_s,
         })
     });
     let volumes = health.volumes.iter().map(|volume| {

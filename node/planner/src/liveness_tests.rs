@@ -32,7 +32,6 @@ fn heartbeat(node: u64, volumes: &[(u64, VolumeState)]) -> Heartbeat {
         incarnation: Incarnation([0; 16]),
         volumes: volumes.iter().map(served).collect(),
         tasks: 0,
-        allowed_bytes_per_s: 0,
     }
 }
 

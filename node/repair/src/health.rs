@@ -270,9 +270,6 @@ fn node_health(leader: &LeaderState, layout: &Layout, now: Duration) -> Vec<v1::
         heartbeat_age_millis: heartbeats
             .get(&node.id)
             .map(|(received_at, _)| age_ms(*received_at)),
-        repair_limit_bytes_per_s: heartbeats
-            .get(&node.id)
-            .map(|(_, heartbeat)| heartbeat.allowed_bytes_per_s),
     };
     members.map(health_of).collect()
 }

@@ -18,7 +18,7 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, Peer, PeerExt, RequestError, Target, VolumeStatus},
 };
 
-use crate::{failure_detector::FailureDetector, forward::node_target, telemetry, worker::Worker};
+use crate::{failure_detector::FailureDetector, forward::node_target, worker::Worker};
 
 /// The time limit for delivering one heartbeat. A heartbeat that takes longer is abandoned, and the
 /// next one supersedes it.
@@ -70,7 +70,6 @@ impl HeartbeatSender {
             || RequestError::new(Class::Retry, ErrorCode::NoLeader, "no leader is known");
         let leader = status.leader.ok_or_else(no_leader)?;
         let heartbeat = self.build_heartbeat(status.node);
-        telemetry::set_rate_limit(heartbeat.allowed_bytes_per_s);
         if leader == status.node {
             return self.detector.record_heartbeat(heartbeat);
         }
@@ -114,7 +113,6 @@ impl HeartbeatSender {
             process_started_at: self.started_at,
             volumes: volumes.collect(),
             tasks: u32::try_from(self.worker.task_count()).unwrap_or(u32::MAX),
-            allowed_bytes_per_s: self.worker.allowed_rate(),
         }
     }
 }

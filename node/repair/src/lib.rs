@@ -27,8 +27,6 @@
 //!   they are durable, and the catalog checks that the stripe is still in the state that the worker
 //!   saw.
 //! - A failing stripe, a slow worker or a full volume does not delay other work.
-//! - When client latency rises, repair slows down, but not below a minimum rate. The minimum is
-//!   higher for stripes that one more failure could destroy.
 
 pub mod capacity;
 mod catalog_reader;

@@ -124,8 +124,3 @@ pub fn record_survey(catalog_survey: &CatalogSurvey, queue: &mut TaskQueue, now:
         .filter(|node| node.state != NodeState::Removed);
     set_member_states(members.map(|node| (node.name.as_str().to_owned(), node.state)));
 }
-
-/// Exports the current rate limit for this node's background work. Zero means no limit.
-pub fn set_rate_limit(bytes_per_s: u64) {
-    gauge!("pacsvault_repair_rate_limit_bytes_per_second").set(bytes_per_s as f64);
-}

@@ -237,11 +237,6 @@ impl Worker {
         governor
     }
 
-    /// Returns the current rate limit in bytes per second, or 0 if there is no limit.
-    pub fn allowed_rate(&self) -> u64 {
-        self.governor().rate_limit
-    }
-
     /// Returns the number of running tasks.
     pub fn task_count(&self) -> usize {
         self.active_stripes().len()

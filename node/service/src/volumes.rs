@@ -38,7 +38,7 @@ pub struct LocalVolume {
     pub capacity_bytes: u64,
 }
 
-/// The volumes of this node and their failure state.
+/// The volumes of this node.
 pub struct LocalVolumes {
     replica: Arc<ReplicaSlot>,
     repair: Arc<RepairSlot>,

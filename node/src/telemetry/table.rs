@@ -685,12 +685,6 @@ pub const SECTIONS: &[Section] = &[
                 &[],
                 "Write throughput of repairs and moves, averaged over the last 10 seconds.",
             ),
-            gauge(
-                "pacsvault_repair_rate_limit_bytes_per_second",
-                &[],
-                "Current repair rate limit of this node, or 0 if unlimited. Exported by every \
-                 node.",
-            ),
             counter(
                 "pacsvault_repair_stripes_total",
                 &[],

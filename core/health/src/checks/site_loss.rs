@@ -14,7 +14,7 @@ use pacsvault_model::{
     wire::v1::HealthStatus,
 };
 
-use super::data::describe_amount;
+use super::{data::describe_amount, nodes::volume_problem};
 use crate::{ClusterEvidence, NodeEvidence, findings::Findings};
 
 /// Returns whether all data survives the loss of a site, or `None` if this is unknown.
@@ -52,6 +52,15 @@ pub(crate) fn site_redundancy(evidence: &ClusterEvidence, findings: &mut Finding
     });
     if survives && has_unresponsive_node {
         findings.unknown("the result depends on a node that does not respond");
+        return None;
+    }
+    // It also counts those of a volume that has only just failed.
+    let mut available = layout
+        .volumes
+        .values()
+        .filter(|volume| layout.is_available(volume.id));
+    if survives && available.any(|volume| volume_problem(evidence, volume).is_some()) {
+        findings.unknown("the result depends on a volume that is out of service");
         return None;
     }
     Some(survives)

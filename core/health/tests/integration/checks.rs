@@ -407,6 +407,13 @@ fn voter_with_a_failed_replica_does_not_count() {
 }
 
 #[test]
+fn volume_that_has_just_failed_makes_site_redundancy_unknown() {
+    let mut fixture = Fixture::healthy();
+    fixture.inject_fault(Check::Volumes);
+    fixture.assert_result(Check::SiteRedundancy, HealthStatus::Unknown, "a volume");
+}
+
+#[test]
 fn single_site_is_ok_without_claiming_site_redundancy() {
     let fixture = Fixture::new(&[6], "2 nodes");
     fixture.assert_result(Check::SiteRedundancy, HealthStatus::Ok, "would not survive");

@@ -73,8 +73,7 @@ pub enum Command {
         volume: VolumeId,
         capacity_bytes: u64,
     },
-    /// Changes the state of a volume. A volume can leave the `Fenced` state only through
-    /// [`Command::UnfenceVolume`].
+    /// Changes the state of a volume. Only [`Command::UnfenceVolume`] ends an operator's fence.
     SetVolumeState {
         volume: VolumeId,
         state: VolumeState,

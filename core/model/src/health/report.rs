@@ -126,8 +126,6 @@ pub struct Heartbeat {
     pub volumes: Vec<ServedVolume>,
     /// The number of repair tasks that the node is running.
     pub tasks: u32,
-    /// The node's current repair rate limit in bytes per second.
-    pub allowed_bytes_per_s: u64,
 }
 
 /// The status of a volume, as reported by its node.

@@ -539,7 +539,6 @@ impl From<&Heartbeat> for v1::HeartbeatRequest {
             process_start_millis: heartbeat.process_started_at.0,
             volumes: heartbeat.volumes.iter().map(volume).collect(),
             tasks: heartbeat.tasks,
-            allowed_bytes_per_s: heartbeat.allowed_bytes_per_s,
         }
     }
 }
@@ -565,7 +564,6 @@ impl TryFrom<v1::HeartbeatRequest> for Heartbeat {
             process_started_at: WallMillis(message.process_start_millis),
             volumes: volumes.collect::<Parsed<_>>()?,
             tasks: message.tasks,
-            allowed_bytes_per_s: message.allowed_bytes_per_s,
         })
     }
 }

@@ -82,7 +82,6 @@ fn heartbeat_request() -> Request {
         process_started_at: WallMillis(10),
         volumes: vec![volume(VolumeState::Up), volume(VolumeState::Down)],
         tasks: 8,
-        allowed_bytes_per_s: 9,
     }))
 }
 

@@ -273,12 +273,10 @@ pub fn health() -> Health {
             v1::NodeHealth {
                 node: 7,
                 heartbeat_age_millis: Some(0),
-                repair_limit_bytes_per_s: None,
             },
             v1::NodeHealth {
                 node: 9,
                 heartbeat_age_millis: None,
-                repair_limit_bytes_per_s: Some(16),
             },
         ],
         volumes: vec![VolumeHealth {
