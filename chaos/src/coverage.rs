@@ -183,6 +183,10 @@ pub const EXEMPT_PROBES: &[(&str, &str)] = &[
         "there is only one cluster version; node/consensus/tests/integration/autopilot.rs tests \
          the activation",
     ),
+    (
+        "recovery: volume unfenced automatically",
+        "no disk fails for as long as `lost_after`; node/planner/src/liveness_tests.rs tests it",
+    ),
     ("recovery: node updated its outdated registration", RARE),
     ("recovery: member found at another address", NOT_SIMULATED),
     (

@@ -99,7 +99,7 @@ async fn decide(
     for item in list(context, client, decision.filter).await? {
         if skips_opposed && !item.opposed_by.is_empty() {
             eprint_line(format!(
-                "item {} stays undecided: {} has chosen to discard it; discard it, or replay it by its number",
+                "item {} stays undecided: it is opposed by {}; discard it, or replay it by its number",
                 item.id, item.opposed_by
             ));
         } else {

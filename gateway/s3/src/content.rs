@@ -271,37 +271,46 @@ pub async fn store(
     // through this cell.
     let late_attributes = Arc::new(OnceLock::new());
     let (result_sender, mut result_receiver) = tokio::sync::oneshot::channel();
+    let more_durable = Box::pin(retried_write::find_more_durable(context, &key, &options)).await;
     let state = (
         content.chunks,
         digests,
         late_attributes.clone(),
+        more_durable.clone(),
         result_sender,
     );
     let verified_stream = stream::try_unfold(
         state,
-        async |(mut chunks, mut digests, late_attributes, result_sender)| {
+        async |(mut chunks, mut digests, late_attributes, more_durable, result_sender)| {
             let result = match chunks.try_next().await {
                 Ok(Some(chunk)) => {
                     digests.update(&chunk);
                     return Ok(Some((
                         chunk,
-                        (chunks, digests, late_attributes, result_sender),
+                        (
+                            chunks,
+                            digests,
+                            late_attributes,
+                            more_durable,
+                            result_sender,
+                        ),
                     )));
                 }
                 Ok(None) => digests.finish(),
                 Err(error) => Err(error),
             };
-            let is_verified = result
-                .as_ref()
-                .is_ok_and(|metadata| late_attributes.set(vec![metadata.to_attribute()]).is_ok());
+            let may_commit = result.as_ref().is_ok_and(|metadata| {
+                more_durable.is_none_or(|version| !retried_write::has_metadata(&version, metadata))
+                    && late_attributes.set(vec![metadata.to_attribute()]).is_ok()
+            });
             // If the receiver has been dropped, the write was canceled and the result is not
             // needed.
             let _ = result_sender.send(result);
-            if is_verified {
+            if may_commit {
                 Ok(None)
             } else {
                 Err(io::Error::other(
-                    "the request body is incomplete or failed verification",
+                    "the request body is incomplete, failed verification or is already stored",
                 ))
             }
         },
@@ -322,10 +331,12 @@ pub async fn store(
         .ok()
         .transpose()?
         .unwrap_or_default();
-    if let Err(error) = &put_result
-        && let Some(earlier) =
-            retried_write::find_earlier(context, error, &key, &metadata, &options).await
-    {
+    let mut earlier =
+        more_durable.filter(|version| retried_write::has_metadata(version, &metadata));
+    if let (Err(error), None) = (&put_result, &earlier) {
+        earlier = retried_write::find_earlier(context, error, &key, &metadata, &options).await;
+    }
+    if let Some(earlier) = earlier {
         return Ok(StoredObject {
             version: None,
             size_bytes: earlier.commit.size_bytes,

@@ -1,11 +1,15 @@
-//! Keeps a write idempotent while overwrites are denied.
+//! Keeps a write idempotent while an overwrite is denied, or would reduce redundancy.
 //!
 //! Without versioning, the retry of a write whose response was lost overwrites the result of the
 //! first attempt. If the cluster denies that overwrite, the retry still succeeds, because the object
-//! already is as the client requests.
+//! already is as the client requests. During an outage, the retry also keeps the first version,
+//! which has shards in the missing site.
 
 use pacsvault_model::{
-    catalog::CommittedVersion, ids::ObjectKey, layout::survival::covers, wire::v1,
+    catalog::CommittedVersion,
+    ids::{ObjectKey, ObjectScope},
+    layout::{NodeState, VolumeState, survival::covers},
+    wire::v1,
 };
 use pacsvault_ports::{
     peer::{ErrorCode, RequestError},
@@ -34,7 +38,62 @@ pub async fn find_earlier(
     metadata: &ObjectMetadata,
     options: &v1::PutOptions,
 ) -> Option<CommittedVersion> {
-    if !OVERWRITE_DENIALS.contains(&error.code) || options.upload.is_some() {
+    if !OVERWRITE_DENIALS.contains(&error.code) {
+        return None;
+    }
+    let current = recent_version(context, key, options).await?;
+    if !has_metadata(&current, metadata) {
+        return None;
+    }
+    let coordinator = context.client().coordinator();
+    let layout = coordinator.recent_layout().await.ok()?;
+    let profile = layout.profiles.get(&current.commit.profile)?;
+    let checked = coordinator.check_stored(current).await.ok()?.version;
+    covers(&checked.durability, &profile.minimum_durability).then_some(checked)
+}
+
+/// During an outage, returns the current version of `key` if it is fully redundant once the outage
+/// ends, and an identical write would count as its retry.
+pub async fn find_more_durable(
+    context: &RequestContext,
+    key: &ObjectKey,
+    options: &v1::PutOptions,
+) -> Option<CommittedVersion> {
+    let client = context.client();
+    let layout = client.coordinator().recent_layout().await.ok()?;
+    let has_outage = layout.volumes.values().any(|volume| {
+        let node = layout.node_of(volume.id);
+        volume.state != VolumeState::Fenced
+            && (volume.state == VolumeState::Down
+                || node
+                    .is_some_and(|node| ![NodeState::Up, NodeState::Removed].contains(&node.state)))
+    });
+    if !has_outage || options.expected.is_some() {
+        return None;
+    }
+    let current = recent_version(context, key, options).await?;
+    let current = current.with_current_durability(&layout);
+    // This request also checks that the caller may still write.
+    let scope = ObjectScope::containing(key);
+    let bucket = client.buckets().get_for_write(&scope).await.ok()??;
+    (bucket.versioning() != v1::Versioning::Enabled && current.is_surviving_outage(&layout))
+        .then_some(current)
+}
+
+/// Returns whether `version` has the digests and the user metadata of `metadata`.
+pub fn has_metadata(version: &CommittedVersion, metadata: &ObjectMetadata) -> bool {
+    version.commit.media_type == metadata.media_type()
+        && ObjectMetadata::from_version(version) == *metadata
+}
+
+/// Returns the current version of `key` if the same caller has recently stored it, without
+/// versioning and with the same tags.
+async fn recent_version(
+    context: &RequestContext,
+    key: &ObjectKey,
+    options: &v1::PutOptions,
+) -> Option<CommittedVersion> {
+    if options.upload.is_some() {
         return None;
     }
     let tags =
@@ -45,26 +104,9 @@ pub async fn find_earlier(
         .with_actor(None)
         .attach(versions::current(context, key));
     let current = lookup.await.ok()??;
-    let layout = context.client().coordinator().recent_layout().await.ok()?;
     let is_retry = current.origin.on_behalf_of == context.subject()?
         && context.now_millis().saturating_sub(current.time.0) <= RETRY_WINDOW_MS
-        && current.commit.media_type == metadata.media_type()
         && current.settings.is_null
-        && tags(&current.settings)? == requested_tags
-        && ObjectMetadata::from_version(&current) == *metadata;
-    if !is_retry {
-        return None;
-    }
-    let minimum = &layout
-        .profiles
-        .get(&current.commit.profile)?
-        .minimum_durability;
-    let checked = context
-        .client()
-        .coordinator()
-        .check_stored(current)
-        .await
-        .ok()?
-        .version;
-    covers(&checked.durability, minimum).then_some(checked)
+        && tags(&current.settings)? == requested_tags;
+    is_retry.then_some(current)
 }

@@ -81,14 +81,19 @@ pub fn is_pinned(view: &dyn View, write_id: WriteId) -> Result<bool, Error> {
 
 /// Returns whether `study` must not be shown. A bucket is never withheld.
 pub fn is_withheld(view: &dyn View, study: &ObjectScope) -> Result<bool, Error> {
-    Ok(study.study().is_some()
-        && count(view)? > 0
-        && first(
-            view,
-            &subjects_of_scope(view, study)?,
-            &[Class::Withholding],
-        )?
-        .is_some())
+    Ok(withholding_item(view, study)?.is_some())
+}
+
+/// Returns the first item because of which `study` must not be shown.
+pub fn withholding_item(
+    view: &dyn View,
+    study: &ObjectScope,
+) -> Result<Option<v1::ReviewItem>, Error> {
+    if study.study().is_none() || count(view)? == 0 {
+        return Ok(None);
+    }
+    let subjects = subjects_of_scope(view, study)?;
+    first(view, &subjects, &[Class::Withholding])?.map_or(Ok(None), |id| item(view, id))
 }
 
 pub(crate) fn check_deletable(txn: &Txn<'_, '_>, scope: &ObjectScope) -> Result<(), CommandError> {

@@ -7,10 +7,12 @@
 //!
 //! - A read of a withheld study fails instead of returning nothing, and the list of studies still
 //!   includes it, so that no client takes it for deleted. Only searches omit it.
-//! - A backup certificate can read a withheld study.
+//! - A backup certificate can read a withheld study. So can an operator who is a curator, if the
+//!   item is a choice between versions after a catalog recovery.
 
 use std::collections::BTreeSet;
 
+use pacsvault_authz::{GrantScope, Permission};
 use pacsvault_catalog::{patients, review};
 use pacsvault_dicom::patient_label;
 use pacsvault_model::{
@@ -72,9 +74,17 @@ pub async fn identify_patients(
 }
 
 pub fn check_not_withheld(context: &RequestContext<'_>, scope: &ObjectScope) -> Result<(), Error> {
-    if matches!(context.requester.principal, Principal::Backup(_))
-        || !review::is_withheld(context.node.view()?.as_ref(), scope)?
-    {
+    let Some(item) = review::withholding_item(context.node.view()?.as_ref(), scope)? else {
+        return Ok(());
+    };
+    let principal = &context.requester.principal;
+    let compares_versions = item.rewound_to_millis == 0
+        && matches!(principal, Principal::Operator(_))
+        && context.is_allowed(
+            Permission::READ_HISTORY,
+            GrantScope::from_object_scope(scope),
+        );
+    if compares_versions || matches!(principal, Principal::Backup(_)) {
         return Ok(());
     }
     let text = format!(

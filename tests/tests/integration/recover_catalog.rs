@@ -226,6 +226,14 @@ fn lost_catalog_is_rebuilt_from_volumes() -> anyhow::Result<()> {
         // Any content after the first may have been refused, so an operator must choose.
         let download = format!("study get {imported_study} --out withheld");
         ensure!(run_client(cluster, &download).is_err());
+        let compare = format!("{download} --original --all-versions");
+        output(
+            cluster
+                .processes
+                .admin()
+                .current_dir(&dir)
+                .args(compare.split(' ')),
+        )?;
         let rewind = |arguments: &[&str]| {
             json_rows(
                 cluster

@@ -670,6 +670,10 @@ def site_loss():
     pieces = [os.urandom(5 * MIB) for _ in range(3)]
     upload = bucket.begin_upload("large")
     parts = [bucket.put_part(upload, 1, pieces[0])]
+    resent = Bucket(s3_client(KEYS, tries=10), "resent").create()
+    names = [str(number) for number in range(40)]
+    for name in names:
+        resent.put_object(Key=name, Body=b"same")
     site = json.loads(run_cli("storage repair status --json"))["leader"][0]
     url = bucket.s3.generate_presigned_url("upload_part", {"Bucket": "burning", "PartNumber": 2} | upload)
 
@@ -685,6 +689,18 @@ def site_loss():
     parts.append(other.put_part(upload, 3, pieces[2]))
     other.complete(upload, [{name: part[name] for name in ["PartNumber", "ETag"]} for part in parts])
     assert bucket.read("large") == b"".join(pieces) and bucket.keys() == ["large"]
+
+    def keeps_earlier_copy(body):
+        """Uses a new object for each attempt, because the gateway needs some seconds to learn of the outage."""
+        time.sleep(1)
+        name = names.pop()
+        stored_at = resent.head_object(Key=name)["LastModified"]
+        resent.put_object(Key=name, Body=body)
+        assert resent.read(name) == body
+        return resent.head_object(Key=name)["LastModified"] == stored_at
+
+    eventually("an identical write keeps the earlier copy", lambda: keeps_earlier_copy(b"same"))
+    assert not keeps_earlier_copy(b"different")
 
 
 failed = []

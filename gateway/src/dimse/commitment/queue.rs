@@ -37,7 +37,7 @@ use super::request::{CommitmentRequest, REQUEST_BYTES_MAX};
 pub(super) const PENDING_MAX: usize = 1_000;
 /// The maximum total size of the stored requests of one peer.
 const PENDING_BYTES_MAX: u64 = 32 << 20;
-/// A request is discarded if its report has not been delivered this long after it was accepted.
+/// A request is discarded if its report has not been delivered for this long.
 const EXPIRY_MS: u64 = 48 * 3_600_000;
 
 /// A report waits at most this long for its instances to become fully redundant.
@@ -86,8 +86,9 @@ impl Entry {
     }
 
     /// Returns whether the request should be deleted without a further attempt to deliver it.
-    pub(super) fn is_discardable(&self, now: WallMillis) -> bool {
-        now.0.saturating_sub(self.accepted_at.0) > EXPIRY_MS
+    /// The time before `recovered_at` does not count, because no attempt may have been possible.
+    pub(super) fn is_discardable(&self, recovered_at: WallMillis, now: WallMillis) -> bool {
+        now.0.saturating_sub(self.accepted_at.max(recovered_at).0) > EXPIRY_MS
             || self.size_bytes > REQUEST_BYTES_MAX as u64
     }
 }
@@ -260,8 +261,15 @@ mod tests {
     #[test]
     fn old_or_oversized_request_is_discardable() {
         let size_bytes_max = REQUEST_BYTES_MAX as u64;
-        assert!(!entry("CT1", size_bytes_max).is_discardable(WallMillis(EXPIRY_MS)));
-        assert!(entry("CT1", 1).is_discardable(WallMillis(EXPIRY_MS + 1)));
-        assert!(entry("CT1", size_bytes_max + 1).is_discardable(WallMillis(0)));
+        for (size_bytes, recovered_ms, now_ms, expected) in [
+            (size_bytes_max, 0, EXPIRY_MS, false),
+            (1, 0, EXPIRY_MS + 1, true),
+            (1, 2 * EXPIRY_MS, 3 * EXPIRY_MS, false),
+            (size_bytes_max + 1, 0, 0, true),
+        ] {
+            let (recovered_at, now) = (WallMillis(recovered_ms), WallMillis(now_ms));
+            let entry = entry("CT1", size_bytes);
+            assert_eq!(entry.is_discardable(recovered_at, now), expected);
+        }
     }
 }

@@ -152,7 +152,10 @@ impl Reporter {
             for peer in tenant_peers.clone() {
                 entries_by_prefix.insert(queue::name_prefix(&peer.ae_title), Vec::new());
             }
-            if let Err(error) = self.scan(tenant, &mut entries_by_prefix).await {
+            if let Err(error) = self
+                .scan(tenant, &mut entries_by_prefix, recovered_at)
+                .await
+            {
                 tracing::warn!(%tenant, %error, "cannot list pending storage commitment requests; will retry");
             }
             for peer in tenant_peers {
@@ -178,13 +181,14 @@ impl Reporter {
         &self,
         tenant: &Tenant,
         entries_by_prefix: &mut HashMap<String, Vec<Entry>>,
+        recovered_at: WallMillis,
     ) -> Result<(), RequestError> {
         let client = &self.gateway.client;
         let mut page_token = Vec::new();
         loop {
             let page = queue::list(client, tenant, "", page_token).await?;
             for entry in page.entries {
-                if entry.is_discardable(wall_now()) {
+                if entry.is_discardable(recovered_at, wall_now()) {
                     tracing::error!(key = %entry.key, size_bytes = entry.size_bytes, "discarding a storage commitment request that is too large or more than 48 hours old");
                     queue::remove(client, &entry).await;
                 } else if let Some(prefix) = entry.name_prefix()
