@@ -201,8 +201,14 @@ fn own_volume_at(path: &Path, config: &Config, cluster: ClusterId) -> Option<Ide
 /// # Errors
 ///
 /// Fails unless every configured path contains a volume of this node. An empty mount point would
-/// otherwise be formatted.
+/// otherwise be formatted. Also fails if the node would not know where its cluster is.
 pub fn inherit(config: &Config, cluster: ClusterId) -> anyhow::Result<()> {
+    ensure!(
+        !config.join.is_empty(),
+        "node {} cannot find its cluster without its data directory; add the addresses of other \
+         nodes to `join` in its configuration",
+        config.name
+    );
     let mut found = Vec::new();
     for VolumeConfig { path, .. } in &config.volumes {
         let identity = own_volume_at(path, config, cluster).with_context(|| {

@@ -208,10 +208,12 @@ fn foreign_disk_is_rejected_without_modification() -> anyhow::Result<()> {
         // The disk of another node of the same cluster.
         fs::rename(&volume_dir, &moved_dir)?;
         fs::rename(node_dirs[1].join("volume"), &volume_dir)?;
-        ensure_contains(
-            &startup_error(cluster)?,
-            &["belongs to node b1", "not to this node"],
-        )?;
+        cluster.processes.start(|node| node.name == "a1")?;
+        cluster.wait_until(WAIT_TIMEOUT, "the node to run without the disk", || {
+            let log = fs::read_to_string(&cluster.processes.nodes[0].log_path)?;
+            Ok(log.contains("runs without volume") && log.contains("belongs to node b1"))
+        })?;
+        cluster.processes.kill(|_| true)?;
         fs::rename(&volume_dir, node_dirs[1].join("volume"))?;
 
         // A new volume path that contains unrelated files.
