@@ -133,6 +133,7 @@ impl Trial<'_> {
             set_failing(true);
             self.write(SMALL_INSTANCE_BYTES, "without the disks of a site")
                 .await?;
+            self.resend().await?;
             let duration = self.rng.micros(8_000_000, 200_000_000);
             self.cluster.sim.wait(duration).await;
             self.read_all("without the disks of a site").await?;
@@ -211,13 +212,22 @@ impl Trial<'_> {
         Ok(())
     }
 
+    async fn resend(&self) -> Result<(), String> {
+        for Instance { key, content, .. } in &self.instances {
+            let deadline = self.cluster.sim.now() + REACTION_TIME / 2;
+            self.put(key, content, "for a duplicate").await?;
+            if self.cluster.sim.now() > deadline {
+                return Err(format!("the duplicate of {key} had to wait"));
+            }
+        }
+        Ok(())
+    }
+
     async fn resend_in_outage(&mut self) -> Result<(), String> {
         self.write_packed_and_loose_instances().await?;
         let first = self.stop_site(self.remote_site(1));
         self.cluster.sim.wait(3 * REACTION_TIME).await;
-        for Instance { key, content, .. } in &self.instances {
-            self.put(key, content, "for a duplicate").await?;
-        }
+        self.resend().await?;
         let second = self.stop_site(self.remote_site(2));
         self.start(&first);
         self.read_all("after the second site has failed").await?;

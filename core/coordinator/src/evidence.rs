@@ -10,7 +10,7 @@ use futures::future::join_all;
 use pacsvault_model::{
     catalog::CommittedVersion, health::persisted_shards, layout::Layout, shard::ShardId,
 };
-use pacsvault_ports::peer::{CheckShard, Class, ErrorCode, GetShard, PeerExt, RequestError};
+use pacsvault_ports::peer::{CheckShard, ErrorCode, GetShard, PeerExt, RequestError};
 
 use crate::{
     cluster::Cluster,
@@ -98,12 +98,11 @@ async fn check_shard(cluster: &Cluster, layout: &Layout, range: GetShard) -> Fin
         return Finding::Confirmed;
     };
     cluster.record_shard_failure(layout, volume, &error);
-    if error.class == Class::Corrupt
-        || matches!(
-            error.code,
-            ErrorCode::ShardNotFound | ErrorCode::VolumeReadOnly | ErrorCode::ObjectStoreMissing
-        )
-    {
+    // An I/O error says nothing about the shard, and may end like any other outage.
+    if matches!(
+        error.code,
+        ErrorCode::ShardCorrupt | ErrorCode::ShardNotFound | ErrorCode::ObjectStoreMissing
+    ) {
         Finding::Contradicted
     } else {
         Finding::Unreachable
