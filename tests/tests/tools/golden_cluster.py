@@ -354,7 +354,10 @@ def download(cluster, study, flags="--original"):
 
 def check_study(cluster, study):
     assert download(cluster, study) == read_files(f"originals/{study}"), f"study {study} differs"
-    cluster.run(f"study verify {study}")
+    # A write does not wait for its slowest shard, which repair adds afterward.
+    verify = f"study verify {study}"
+    cluster.wait_until("late shards are repaired", lambda: "awaiting repair" not in cluster.run(verify, check=False))
+    cluster.run(verify)
 
 
 def check_contents(cluster):
