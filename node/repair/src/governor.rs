@@ -1,9 +1,8 @@
 //! Limits the repair rate of this node to `healing.repair_rate`. Bytes are granted to urgent work
 //! first.
 //!
-//! Repair does not yield to clients, because a hospital is never idle and each day of a rebuild adds
-//! to the risk of loss. Its share of the disks, links and processors comes from the number of tasks
-//! that a worker runs concurrently, which `window` bounds.
+//! The limit does not depend on the load of clients, because a hospital is never idle and each day
+//! of a rebuild adds to the risk of loss. `window` determines the share of repair.
 //!
 //! # Invariants
 //!

@@ -394,14 +394,13 @@ impl TaskQueue {
             pacsvault_model::sometimes!("recovery: response to an abandoned repair task");
             return FollowUp::Nothing;
         };
-        let elapsed = now.saturating_sub(assignment.started_at);
         let window = self
             .windows
             .entry(assignment.worker)
-            .or_insert(self.initial_window);
+            .or_insert_with(|| self.initial_window.clone());
         window.record_completion(
             &assignment.task,
-            elapsed,
+            assignment.started_at..now,
             loads[&assignment.worker],
             matches!(result, Ok(RepairOutcome::Relocated { .. })),
         );

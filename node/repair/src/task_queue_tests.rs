@@ -138,8 +138,9 @@ fn task_is_assigned_to_least_loaded_target_node() {
     let mut queue = TaskQueue::new(2);
     queue.add(
         (0..6)
-            .map(|number| {
-                task(
+            .map(|number| Task {
+                write_bytes: 2 << 20,
+                ..task(
                     number,
                     &[0, 1],
                     RedundancyMargin::Tolerates(1),
@@ -155,15 +156,18 @@ fn task_is_assigned_to_least_loaded_target_node() {
     assert_eq!(workers, [0, 1, 0, 1]);
 }
 
-/// Returns how many tasks one worker runs concurrently after 1,000 tasks. `latency` gives the
-/// duration of a task from the number of running tasks.
-fn steady_state_concurrency(write_bytes: u64, latency: impl Fn(u32) -> Duration) -> usize {
+/// Returns how many tasks one worker runs concurrently after 3,000 tasks. `latency` gives the
+/// duration of a task from the number of running tasks and the time.
+fn steady_state_concurrency(
+    write_bytes: u64,
+    latency: impl Fn(u32, Duration) -> Duration,
+) -> usize {
     let layout = layout(1);
     let mut queue = TaskQueue::new(16);
     let mut now = secs(0);
     let mut next_id = 0;
     let mut completions = BTreeSet::new();
-    for _ in 0..1_000 {
+    for _ in 0..3_000 {
         loop {
             queue.add(vec![Task {
                 write_bytes,
@@ -172,12 +176,8 @@ fn steady_state_concurrency(write_bytes: u64, latency: impl Fn(u32) -> Duration)
             if queue.assign_next(next_id, now, &layout).is_none() {
                 break;
             }
-            completions.insert((
-                now + latency(
-                    u32::try_from(queue.running_count()).expect("the count fits in a u32"),
-                ),
-                next_id,
-            ));
+            let running = u32::try_from(queue.running_count()).expect("the count fits in a u32");
+            completions.insert((now + latency(running, now), next_id));
             next_id += 1;
         }
         let (end, id) = completions
@@ -199,23 +199,35 @@ fn steady_state_concurrency(write_bytes: u64, latency: impl Fn(u32) -> Duration)
 
 #[test]
 fn concurrency_adapts_to_task_size_and_latency() {
-    let wan_latency = |_| Duration::from_millis(400);
+    let millis = Duration::from_millis;
     assert_eq!(
-        [128 << 10, 2 << 20, 16 << 20].map(|bytes| steady_state_concurrency(bytes, wan_latency)),
+        [128 << 10, 2 << 20, 16 << 20]
+            .map(|bytes| steady_state_concurrency(bytes, |_, _| millis(400))),
         [128, 32, 16]
     );
-    let with_limited_throughput =
-        steady_state_concurrency(128 << 10, |running| Duration::from_millis(100) * running);
-    assert!(
-        (15..60).contains(&with_limited_throughput),
-        "{with_limited_throughput}"
-    );
-    let with_hung_source = steady_state_concurrency(128 << 10, |_| secs(10));
-    assert!((15..20).contains(&with_hung_source), "{with_hung_source}");
-    assert_eq!(
-        steady_state_concurrency(4 << 20, |running| secs(100) * running),
-        1
-    );
+    type Latency<'a> = &'a dyn Fn(u32, Duration) -> Duration;
+    let cases: [(&str, Latency<'_>, _); 4] = [
+        (
+            "a saturated disk",
+            &|running, _| millis(50) * running,
+            8..=24,
+        ),
+        (
+            "a link that 20 tasks saturate",
+            &|running, _| millis(5) * running.max(20),
+            20..=60,
+        ),
+        (
+            "a change to distant sources",
+            &|_, now| if now < secs(1) { millis(100) } else { secs(1) },
+            128..=128,
+        ),
+        ("late tasks", &|running, _| secs(100) * running, 1..=1),
+    ];
+    for (name, latency, expected) in cases {
+        let concurrency = steady_state_concurrency(128 << 10, latency);
+        assert!(expected.contains(&concurrency), "{name}: {concurrency}");
+    }
 }
 
 #[test]
@@ -234,10 +246,7 @@ fn urgent_task_does_not_wait_for_lower_priority_tasks() {
         ),
         (0, READY_MAX)
     );
-    assert!(
-        queue.assign_next(0, secs(0), &layout).is_some()
-            && queue.assign_next(1, secs(0), &layout).is_some()
-    );
+    assert!(queue.assign_next(0, secs(0), &layout).is_some());
     assert!(
         queue.assign_next(2, secs(0), &layout).is_none(),
         "the worker's window is full"
@@ -246,7 +255,7 @@ fn urgent_task_does_not_wait_for_lower_priority_tasks() {
     assert!(queue.ready_by_worker(&layout, Priority::Urgent).is_empty());
     assert_eq!(
         queue.stripes_to_skip(secs(0), Priority::Urgent).len(),
-        2,
+        1,
         "only running tasks are skipped"
     );
     queue.add(vec![urgent(200), urgent(1_000)]);
@@ -255,7 +264,7 @@ fn urgent_task_does_not_wait_for_lower_priority_tasks() {
             queue.free_slots(Priority::Move),
             queue.free_slots(Priority::Urgent)
         ),
-        (1, READY_MAX - 2)
+        (0, READY_MAX - 2)
     );
     let assignment = queue
         .assign_next(3, secs(0), &layout)
