@@ -13,6 +13,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_coordinator::CheckedVersion;
 use pacsvault_dicom::{attribute_value, tags};
 use pacsvault_model::{
+    catalog::CommittedVersion,
     config::{CommitmentPolicy, Peer},
     ids::Uid,
     limits::LIST_ROWS_MAX,
@@ -24,7 +25,10 @@ use pacsvault_ports::{
     trace_context::{Actor, TraceContext, current_actor},
 };
 
-use crate::storage::{Archive, without_client};
+use crate::{
+    accept::Hold,
+    storage::{Archive, without_client},
+};
 
 /// The number of instances whose shards one report checks concurrently.
 const CONCURRENT_CHECKS_MAX: usize = 8;
@@ -49,6 +53,8 @@ pub struct Reference {
 }
 
 /// Returns the Failure Reason of each reference, or `None` if the volumes confirm its instance.
+/// If an instance fails because of a volume that is in service, the check is repeated during `hold`,
+/// and at least once.
 ///
 /// # Errors
 /// Fails if the catalog is unavailable, or if the certificate may not read it.
@@ -56,6 +62,7 @@ pub async fn check(
     archive: &Archive,
     peer: &Peer,
     references: &[Reference],
+    hold: Hold,
 ) -> Result<Vec<Option<u16>>, RequestError> {
     let recipient = current_actor()
         .map(|actor| actor.recipient.clone())
@@ -67,7 +74,13 @@ pub async fn check(
     let mut pending = HashSet::new();
     let states = TraceContext::current()
         .with_actor(Some(actor))
-        .attach(instance_states(archive, peer, references, &mut pending))
+        .attach(instance_states(
+            archive,
+            peer,
+            references,
+            hold,
+            &mut pending,
+        ))
         .await?;
     let reasons = references.iter().map(|Reference { class, instance }| {
         if pending.contains(instance) {
@@ -138,24 +151,27 @@ async fn instance_states(
     archive: &Archive,
     peer: &Peer,
     references: &[Reference],
+    hold: Hold,
     pending: &mut HashSet<String>,
 ) -> Result<HashMap<String, Vec<InstanceState>>, RequestError> {
     let mut checked = check_instances(archive, peer, references, pending).await?;
-    if checked.iter().any(|instance| !instance.is_complete) {
-        // The study may have been packed during the check, or a request may have been lost.
+    let may_improve = |checked: &CheckedVersion| {
+        !checked.is_complete && !InstanceState::of(&checked.version).meets(peer.storage_commitment)
+    };
+    while checked.iter().any(may_improve) {
+        // The study may have been packed during the check, or a node may be catching up.
         tokio::time::sleep(RECHECK_DELAY).await;
         checked = check_instances(archive, peer, references, pending).await?;
+        if hold.is_ending() {
+            break;
+        }
     }
     let mut states: HashMap<String, Vec<InstanceState>> = HashMap::new();
     for CheckedVersion { version, .. } in checked {
         let Some(uid) = version.commit.key.instance() else {
             continue;
         };
-        let state = InstanceState {
-            class: attribute_value(version.attributes(), tags::SOP_CLASS_UID).to_owned(),
-            is_readable: !version.durability.is_empty(),
-            is_fully_redundant: !version.degraded,
-        };
+        let state = InstanceState::of(&version);
         states.entry(uid.to_string()).or_default().push(state);
     }
     Ok(states)
@@ -179,6 +195,20 @@ struct InstanceState {
     is_fully_redundant: bool,
 }
 
+impl InstanceState {
+    fn of(version: &CommittedVersion) -> Self {
+        Self {
+            class: attribute_value(version.attributes(), tags::SOP_CLASS_UID).to_owned(),
+            is_readable: !version.durability.is_empty(),
+            is_fully_redundant: !version.degraded,
+        }
+    }
+
+    fn meets(&self, policy: CommitmentPolicy) -> bool {
+        self.is_readable && (self.is_fully_redundant || policy == CommitmentPolicy::AllowDegraded)
+    }
+}
+
 /// Returns the Failure Reason for an instance, or `None` if it is committed. `stored` lists all
 /// objects with its SOP Instance UID.
 fn failure_reason(stored: &[InstanceState], class: &str, policy: CommitmentPolicy) -> Option<u16> {
@@ -192,10 +222,7 @@ fn failure_reason(stored: &[InstanceState], class: &str, policy: CommitmentPolic
     if same_class.peek().is_none() {
         return Some(reason::CLASS_INSTANCE_CONFLICT);
     }
-    let meets_policy = same_class.all(|instance| {
-        instance.is_readable
-            && (instance.is_fully_redundant || policy == CommitmentPolicy::AllowDegraded)
-    });
+    let meets_policy = same_class.all(|instance| instance.meets(policy));
     (!meets_policy).then_some(reason::RESOURCE_LIMITATION)
 }
 

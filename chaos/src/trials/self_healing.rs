@@ -185,10 +185,8 @@ impl Trial<'_> {
     }
 
     async fn cut_link(&mut self) -> Result<(), String> {
-        let (client, writer_site) = (
-            Client::new(self.workload, self.client_site),
-            self.remote_site(1),
-        );
+        let client = Client::new(self.workload, self.client_site);
+        let writer_site = self.remote_site(1);
         let writer = Client::new(self.workload, writer_site);
         let hosts_with = |client: &Client, site| {
             let machines = self.cluster.machines_in_site(site).into_iter();

@@ -27,6 +27,11 @@ impl Hold {
         Self(Instant::now())
     }
 
+    /// Returns whether too little time is left for another attempt.
+    pub(crate) fn is_ending(self) -> bool {
+        Instant::now() + 2 * PAUSE > self.0
+    }
+
     /// Runs `attempt`, and repeats it after temporary errors.
     ///
     /// # Errors
@@ -57,7 +62,7 @@ impl Hold {
                 Err(error) if is_temporary(&error) => error,
                 result => return result,
             };
-            if Instant::now() + 2 * PAUSE > self.0 || !can_repeat().await {
+            if self.is_ending() || !can_repeat().await {
                 return Err(error);
             }
             sleep(PAUSE).await;

@@ -18,7 +18,7 @@ use pacsvault_api::{
 use pacsvault_coordinator::{Coordinator, isolation::quorum_required};
 use pacsvault_dicom::{Attribute, lookup_searchable, lookup_searchable_by_name};
 use pacsvault_imaging::{
-    accept::{self, StoreOptions},
+    accept::{self, Hold, StoreOptions},
     commitment::{self, Reference},
     storage::Archive,
 };
@@ -336,7 +336,7 @@ async fn commit(
     }));
     // The instances may just have been stored through another node.
     archive.coordinator().call(Freshness::Linearizable).await?;
-    let reasons = commitment::check(&archive, &peer, &references).await?;
+    let reasons = commitment::check(&archive, &peer, &references, Hold::begin()).await?;
     let mut response = api::CommitResponse::default();
     for (reference, reason) in request.instances.into_iter().zip(reasons) {
         match reason {

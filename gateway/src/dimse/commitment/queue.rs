@@ -267,7 +267,8 @@ mod tests {
             (1, 2 * EXPIRY_MS, 3 * EXPIRY_MS, false),
             (size_bytes_max + 1, 0, 0, true),
         ] {
-            let (recovered_at, now) = (WallMillis(recovered_ms), WallMillis(now_ms));
+            let recovered_at = WallMillis(recovered_ms);
+            let now = WallMillis(now_ms);
             let entry = entry("CT1", size_bytes);
             assert_eq!(entry.is_discardable(recovered_at, now), expected);
         }

@@ -16,7 +16,7 @@ use pacsvault_dimse::{
     command::{Command, field, status},
     connect::{self, Destination},
 };
-use pacsvault_imaging::commitment;
+use pacsvault_imaging::{accept::Hold, commitment};
 use pacsvault_model::config::Peer;
 use pacsvault_ports::{
     peer::RequestError,
@@ -37,8 +37,8 @@ const LOCATE_BATCH_MAX: usize = 500;
 pub(super) enum Route<'a> {
     /// A new association with this `HOST:PORT`.
     Address(&'a str),
-    /// The association and the presentation context of the request.
-    Association(Arc<Association>, u8),
+    /// The association and the presentation context of the request, and how long the report may wait.
+    Association(Arc<Association>, u8, Hold),
 }
 
 /// The result of an attempt that did not fail.
@@ -63,8 +63,12 @@ pub(super) async fn send(
         ..Actor::default()
     };
     let context = TraceContext::current().with_actor(Some(actor));
+    let hold = match route {
+        Route::Address(_) => Hold::none(),
+        Route::Association(_, _, hold) => hold,
+    };
     let reasons = context
-        .attach(check(&gateway.client, peer, request))
+        .attach(check(&gateway.client, peer, request, hold))
         .await
         .map_err(|error| error.to_string())?;
     if may_defer && lacks_only_redundancy(&reasons) {
@@ -73,7 +77,7 @@ pub(super) async fn send(
     let (event_type, report) = build(request, reasons);
     let mut outgoing = None;
     let (association, context_id) = match route {
-        Route::Association(association, context_id) => (association, context_id),
+        Route::Association(association, context_id, _) => (association, context_id),
         Route::Address(address) => {
             let destination = Destination {
                 address: address.to_owned(),
@@ -126,10 +130,11 @@ async fn check(
     client: &Client,
     peer: &Peer,
     request: &CommitmentRequest,
+    hold: Hold,
 ) -> Result<Vec<Option<u16>>, RequestError> {
     let mut reasons = Vec::new();
     for batch in request.references.chunks(LOCATE_BATCH_MAX) {
-        reasons.extend(commitment::check(client, peer, batch).await?);
+        reasons.extend(commitment::check(client, peer, batch, hold).await?);
     }
     Ok(reasons)
 }

@@ -21,6 +21,7 @@ use std::{
 use futures::{StreamExt, stream};
 use pacsvault_authz::dimse::{Operation, allows};
 use pacsvault_dimse::association::Association;
+use pacsvault_imaging::accept::Hold;
 use pacsvault_model::config::Peer;
 use pacsvault_model::ids::{ObjectKey, Tenant, WallMillis};
 use pacsvault_net::budget;
@@ -128,7 +129,7 @@ impl Reporter {
             return;
         }
         tokio::time::sleep(SAME_ASSOCIATION_DELAY).await;
-        let route = Route::Association(association, context_id);
+        let route = Route::Association(association, context_id, Hold::begin());
         if !self.deliver(peer, entry, route).await {
             // There is no other way to reach the peer.
             queue::remove(&self.gateway.client, entry).await;
