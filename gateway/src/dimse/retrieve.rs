@@ -20,7 +20,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::{FutureExt, StreamExt, TryStreamExt, future::try_join, stream, stream::BoxStream};
+use futures::{FutureExt, StreamExt, TryStreamExt, stream, stream::BoxStream};
 use pacsvault_client::{gateway::Task, outgoing::FileStream};
 use pacsvault_coordinator::isolation::check_available;
 use pacsvault_dicom::{
@@ -346,18 +346,9 @@ impl RetrieveService {
                 .await
                 .map(|study| (study.instances, study.view))
         };
-        let search = self.search(level, filters.to_vec());
         if let Some(scope) = only_scope(level, filters) {
-            // The search and the listing each take several round trips, so they overlap. The search
-            // still decides what is sent.
             let requested_at = Instant::now();
-            let (found, listed) =
-                try_join(search, list(scope.clone(), intent).boxed().map(Ok)).await?;
-            let Some(patients) = found.get(&scope) else {
-                return Ok(Matches::default());
-            };
-            let (mut versions, view) = listed?;
-            versions.retain(|version| belongs_to(patients, version, &view));
+            let (versions, view) = list(scope.clone(), intent).await?;
             let has_open_conflict = !view.open_conflicts.is_empty();
             let view = Some(ListedView {
                 study: scope.0,
@@ -371,14 +362,15 @@ impl RetrieveService {
                 has_open_conflict,
             });
         }
-        let mut found = search.await?;
+        let mut found = self.search(level, filters.to_vec()).await?;
         if level == FindLevel::Patient {
             retain_one_issuer(&mut found)?;
         }
+        let names_patient = filters.iter().any(is_patient_key);
         let mut matches = Matches::default();
         for (scope, patients) in found {
             let (mut instances, view) = list(scope.clone(), Intent::Inspect).await?;
-            instances.retain(|version| belongs_to(&patients, version, &view));
+            instances.retain(|version| !names_patient || belongs_to(&patients, version, &view));
             matches.has_open_conflict |= !view.open_conflicts.is_empty();
             if level == FindLevel::Patient {
                 let disputed =
@@ -448,9 +440,7 @@ impl RetrieveService {
         versions: Vec<CommittedVersion>,
         filters: &[Attribute],
     ) -> Result<Vec<CommittedVersion>, RequestError> {
-        let patient_keys = filters
-            .iter()
-            .filter(|key| matches!(key.tag, tags::PATIENT_ID | tags::ISSUER_OF_PATIENT_ID));
+        let patient_keys = filters.iter().filter(|key| is_patient_key(key));
         let mut instances_by_study: BTreeMap<Uid, Vec<CommittedVersion>> = BTreeMap::new();
         for version in versions {
             if let Some(study) = version.commit.key.study().cloned() {
@@ -939,13 +929,21 @@ fn only_scope(level: FindLevel, filters: &[Attribute]) -> Option<Scope> {
     }
 }
 
+fn is_patient_key(key: &Attribute) -> bool {
+    matches!(key.tag, tags::PATIENT_ID | tags::ISSUER_OF_PATIENT_ID)
+}
+
 /// Returns whether an instance can belong to one of `patients`. An empty list matches every instance.
+///
+/// The demographics may have been updated between the search for `patients` and the view, so they
+/// count only if an ID is missing.
 fn belongs_to(patients: &[Patient], version: &CommittedVersion, view: &OutgoingView) -> bool {
     patients.is_empty()
         || Patient::from_attributes(&view.attributes(version.attributes())).is_none_or(|patient| {
-            patients
-                .iter()
-                .any(|requested| !requested.differs_from(&patient))
+            patients.iter().any(|requested| {
+                (patient.has_id() && requested.id == patient.id)
+                    || !requested.differs_from(&patient)
+            })
         })
 }
 
