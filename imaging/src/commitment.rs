@@ -53,8 +53,7 @@ pub struct Reference {
 }
 
 /// Returns the Failure Reason of each reference, or `None` if the volumes confirm its instance.
-/// If an instance fails because of a volume that is in service, the check is repeated during `hold`,
-/// and at least once.
+/// While an instance lacks redundancy, the check is repeated during `hold`.
 ///
 /// # Errors
 /// Fails if the catalog is unavailable, or if the certificate may not read it.
@@ -155,15 +154,27 @@ async fn instance_states(
     pending: &mut HashSet<String>,
 ) -> Result<HashMap<String, Vec<InstanceState>>, RequestError> {
     let mut checked = check_instances(archive, peer, references, pending).await?;
-    let may_improve = |checked: &CheckedVersion| {
-        !checked.is_complete && !InstanceState::of(&checked.version).meets(peer.storage_commitment)
+    let fails = |checked: &CheckedVersion| {
+        !InstanceState::of(&checked.version).meets(peer.storage_commitment)
     };
-    while checked.iter().any(may_improve) {
-        // The study may have been packed during the check, or a node may be catching up.
+    if checked
+        .iter()
+        .any(|version| fails(version) && !version.is_complete)
+    {
+        // The study may have been packed during the check, or a request may have been lost.
         tokio::time::sleep(RECHECK_DELAY).await;
         checked = check_instances(archive, peer, references, pending).await?;
-        if hold.is_ending() {
-            break;
+    }
+    // A node may be restarting, or repair may be about to restore the redundancy.
+    while checked.iter().any(fails) {
+        let recheck = async {
+            tokio::time::sleep(RECHECK_DELAY).await;
+            check_instances(archive, peer, references, pending).await
+        };
+        match hold.limit(recheck).await {
+            Some(Ok(newer)) => checked = newer,
+            Some(Err(_)) => {}
+            None => break,
         }
     }
     let mut states: HashMap<String, Vec<InstanceState>> = HashMap::new();

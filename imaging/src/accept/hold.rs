@@ -27,9 +27,9 @@ impl Hold {
         Self(Instant::now())
     }
 
-    /// Returns whether too little time is left for another attempt.
-    pub(crate) fn is_ending(self) -> bool {
-        Instant::now() + 2 * PAUSE > self.0
+    /// Returns the output of `future`, or `None` if the hold ends first.
+    pub(crate) async fn limit<F: Future>(self, future: F) -> Option<F::Output> {
+        timeout_at(self.0, Box::pin(future)).await.ok()
     }
 
     /// Runs `attempt`, and repeats it after temporary errors.
@@ -62,11 +62,11 @@ impl Hold {
                 Err(error) if is_temporary(&error) => error,
                 result => return result,
             };
-            if self.is_ending() || !can_repeat().await {
+            if Instant::now() + 2 * PAUSE > self.0 || !can_repeat().await {
                 return Err(error);
             }
             sleep(PAUSE).await;
-            let Ok(next) = timeout_at(self.0, Box::pin(attempt())).await else {
+            let Some(next) = self.limit(attempt()).await else {
                 // The canceled attempt may still be committed.
                 error.class = Class::Unknown;
                 return Err(error);
