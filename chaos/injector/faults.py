@@ -313,9 +313,6 @@ def lost_metadata(experiment, random):
         experiment.hold(random)
         with killed([host]):
             disk.replace()
-            other = next(node for node in experiment.cluster.select("node") if node.site != host.site)
-            config = host.config_path.read_text().replace("join = []", f'join = ["{other.address}:{NODE_PORT}"]')
-            host.config_path.write_text(config)
             experiment.cluster.execute([*host.prefix, *host.command, "--reset-replica"])
         # The status still shows its predecessor as up.
         wait_until(f"{host.name} to rejoin", host.is_ready, RECOVERY_TIMEOUT_S)

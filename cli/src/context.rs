@@ -1,6 +1,9 @@
 //! The state that every command handler receives, and the connection to the cluster.
 
-use std::{path::Path, sync::Once};
+use std::{
+    path::Path,
+    sync::{Once, OnceLock},
+};
 
 use pacsvault_cli::dev::selection;
 use pacsvault_cli_args::{self as args, Global};
@@ -18,6 +21,9 @@ use crate::{
     output::{self, Output, Report, eprint_line, path_text},
     token_cache,
 };
+
+/// The first client that the command has created.
+static CLIENT: OnceLock<Client> = OnceLock::new();
 
 /// The global options and the output format, which every handler receives.
 pub struct Context {
@@ -86,7 +92,15 @@ impl Context {
         // All calls of one command share a request ID in the logs of the nodes.
         set_process_request_id(RequestId::new(client.env().random()));
         token_cache::resume_session(&client, self.global.purpose.clone().unwrap_or_default())?;
+        CLIENT.get_or_init(|| client.clone());
         Ok(client)
+    }
+}
+
+/// Remembers the members of the cluster that the command has used, for the next command.
+pub async fn remember_members() {
+    if let Some(client) = CLIENT.get() {
+        client.remember_members().await;
     }
 }
 

@@ -78,6 +78,9 @@ fn main() -> ExitCode {
     };
     let supervision = pacsvault_runtime::supervise();
     let result = runtime.block_on(commands::run(&context, command));
+    if result.is_ok() {
+        runtime.block_on(context::remember_members());
+    }
     drop(supervision);
     // A thread that is blocked on a file or on standard input must not keep the process alive.
     runtime.shutdown_background();

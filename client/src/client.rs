@@ -38,7 +38,7 @@ use crate::{
     audit::AuditLog,
     buckets::Buckets,
     config::Config,
-    connection::{Connection, NodeResponse, seeds},
+    connection::{Connection, NodeResponse, remember_members_periodically, seeds},
     content::{Content, Direct},
     correction::Corrections,
     credentials::{self, CredentialStore},
@@ -202,6 +202,10 @@ impl Client {
             env,
             peer,
             coordinator.clone(),
+        ));
+        connection.env.spawn(task::background(
+            "member list",
+            remember_members_periodically(Arc::downgrade(&connection), connection.env.clone()),
         ));
         let write_path: Arc<dyn Content> = match mode {
             Mode::Direct => Arc::new(Direct(coordinator.clone())),
@@ -399,7 +403,14 @@ impl Client {
         &self.connection.peer
     }
 
-    /// Returns the configured endpoints.
+    /// Stores the addresses of the members if [`Config::remembers_members`] is set and the client
+    /// has reached the cluster. This also happens every few seconds, so only a short-lived program
+    /// needs to call it. It takes at most about a second, and ignores errors.
+    pub async fn remember_members(&self) {
+        self.connection.remember_members().await;
+    }
+
+    /// Returns the nodes that the client tries first.
     pub fn seeds(&self) -> Vec<Target> {
         seeds(self.config())
     }

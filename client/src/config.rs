@@ -12,6 +12,7 @@ use std::{
 
 use pacsvault_keys::file::find_keyring_next_to;
 use pacsvault_model::ids::{self, SiteName, Tenant};
+use pacsvault_transport::members::KnownMembers;
 use serde::Deserialize;
 
 /// The environment variable that names the configuration file.
@@ -70,6 +71,9 @@ pub enum Error {
 pub struct Settings {
     /// The `host:port` addresses of one or more nodes, in order of preference.
     pub endpoints: Option<Vec<String>>,
+    /// Whether `endpoints` comes from a file. See [`Config::remembers_members`].
+    #[serde(skip)]
+    pub has_endpoints_from_file: bool,
     /// The path of the cluster's CA certificate.
     pub ca: Option<PathBuf>,
     /// The path of the client certificate.
@@ -107,6 +111,7 @@ impl Settings {
         let path = |name: &str| text(name).map(PathBuf::from);
         Self {
             endpoints,
+            has_endpoints_from_file: false,
             ca: path("PACSVAULT_CA"),
             cert: path("PACSVAULT_CERT"),
             key: path("PACSVAULT_KEY"),
@@ -139,12 +144,14 @@ impl Settings {
                 reason: format!("{}{location}", error.message()),
             }
         })?;
-        Ok(settings.relative_to(path.parent().unwrap_or(Path::new(""))))
+        Ok(settings.read_from(path.parent().unwrap_or(Path::new(""))))
     }
 
-    /// Resolves relative paths against `directory`.
+    /// Completes settings that were read from a file in `directory`, against which it resolves
+    /// relative paths.
     #[must_use]
-    pub fn relative_to(mut self, directory: &Path) -> Self {
+    pub fn read_from(mut self, directory: &Path) -> Self {
+        self.has_endpoints_from_file = self.endpoints.is_some();
         let files = [
             &mut self.ca,
             &mut self.cert,
@@ -161,6 +168,11 @@ impl Settings {
     #[must_use]
     pub fn or(self, fallback: Self) -> Self {
         Self {
+            has_endpoints_from_file: if self.endpoints.is_some() {
+                self.has_endpoints_from_file
+            } else {
+                fallback.has_endpoints_from_file
+            },
             endpoints: self.endpoints.or(fallback.endpoints),
             ca: self.ca.or(fallback.ca),
             cert: self.cert.or(fallback.cert),
@@ -225,6 +237,9 @@ pub struct Config {
     /// The `host:port` addresses of one or more nodes, in order of preference. The client discovers
     /// the other nodes from them.
     pub endpoints: Vec<String>,
+    /// Whether the client stores the addresses of all members next to its certificate, and tries
+    /// them after `endpoints` when it starts again.
+    pub remembers_members: bool,
     /// The path of the cluster's CA certificate.
     pub ca: PathBuf,
     /// The path of the client certificate.
@@ -242,6 +257,19 @@ pub struct Config {
     pub via_node: bool,
     /// The local address for outgoing connections. By default, the operating system chooses it.
     pub source_address: Option<IpAddr>,
+}
+
+impl Config {
+    /// Returns the endpoints, followed by the other members that the client remembers.
+    pub fn seed_addresses(&self) -> Vec<String> {
+        self.known_members()
+            .map_or_else(|| self.endpoints.clone(), |known| known.addresses())
+    }
+
+    pub(crate) fn known_members(&self) -> Option<KnownMembers> {
+        self.remembers_members
+            .then(|| KnownMembers::new(&self.cert, self.endpoints.clone()))
+    }
 }
 
 impl TryFrom<Settings> for Config {
@@ -271,6 +299,7 @@ impl TryFrom<Settings> for Config {
             .ok_or_else(missing("the CA certificate", "ca", "PACSVAULT_CA"))?;
         Ok(Self {
             endpoints,
+            remembers_members: settings.has_endpoints_from_file,
             tenant,
             ca,
             keyring,

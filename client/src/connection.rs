@@ -3,18 +3,24 @@
 //! Nothing is sent before the first request. A node that has failed is tried last for a while. A
 //! read-only request that receives no response is also sent to the next node.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use futures::{StreamExt, stream::FuturesUnordered};
 use pacsvault_coordinator::{Coordinator, retry::is_retryable};
 use pacsvault_ports::{
-    env::SharedEnv,
+    env::{SharedEnv, blocking},
     peer::{Call, Class, ErrorCode, Peer, PeerExt, Request, RequestError, Target, extract_reply},
 };
 use pacsvault_transport::TonicPeer;
 use tokio::time::{sleep, timeout};
 
 use crate::{config::Config, credentials::CredentialStore};
+
+const MEMBERS_INTERVAL: Duration = Duration::from_secs(5);
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The response of one specific node.
 #[derive(Debug)]
@@ -48,6 +54,16 @@ impl Connection {
             env,
             peer,
             coordinator,
+        }
+    }
+
+    /// Implements [`Client::remember_members`](crate::Client::remember_members).
+    pub async fn remember_members(&self) {
+        if let Some(known) = self.config.known_members()
+            && self.coordinator.last_responder().is_some()
+            && let Ok(Ok(layout)) = timeout(MEMBERS_TIMEOUT, self.coordinator.recent_layout()).await
+        {
+            blocking(self.env.as_ref(), move || known.record(&layout)).await;
         }
     }
 
@@ -212,13 +228,24 @@ pub fn target_of(node: &pacsvault_model::layout::Node) -> Target {
     }
 }
 
-/// Returns the configured endpoints as targets.
+/// Remembers the members until the client is dropped.
+pub async fn remember_members_periodically(connection: Weak<Connection>, env: SharedEnv) {
+    loop {
+        env.sleep(MEMBERS_INTERVAL).await;
+        let Some(connection) = connection.upgrade() else {
+            return;
+        };
+        connection.remember_members().await;
+    }
+}
+
+/// Returns [`Config::seed_addresses`] as targets.
 pub fn seeds(config: &Config) -> Vec<Target> {
     config
-        .endpoints
-        .iter()
+        .seed_addresses()
+        .into_iter()
         .map(|address| Target {
-            address: address.clone(),
+            address,
             name: None,
         })
         .collect()

@@ -322,8 +322,8 @@ impl Config {
             let reason = "this is a client setting, and a gateway always transfers shards itself";
             return Err(invalid("cluster.via_node", reason.to_owned()));
         }
-        let cluster = Settings::from_env(|name| std::env::var(name).ok())
-            .or(raw.cluster.relative_to(base_dir));
+        let cluster =
+            Settings::from_env(|name| std::env::var(name).ok()).or(raw.cluster.read_from(base_dir));
         let cluster = ClientConfig::try_from(cluster)?;
         let dicom = raw.dicom;
         validate_proxies(&dicom.trusted_proxies)

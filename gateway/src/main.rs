@@ -161,7 +161,7 @@ fn connect(config: &Config) -> anyhow::Result<Client> {
 }
 
 async fn node_addresses(client: Client) -> Vec<String> {
-    let mut addresses = client.config().endpoints.clone();
+    let mut addresses = client.config().seed_addresses();
     if let Ok(layout) = client.coordinator().layout().await {
         addresses.extend(layout.nodes.values().map(|node| node.address.clone()));
     }
@@ -184,7 +184,7 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
     let metrics = monitoring::install()?;
     let renewal = pacsvault_client::gateway::renewal(&config.cluster);
     renewal
-        .ensure_valid(&config.cluster.endpoints)
+        .ensure_valid(&config.cluster.seed_addresses())
         .await
         .context("cannot obtain a valid certificate")?;
     let client = connect(&config)?;

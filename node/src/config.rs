@@ -31,6 +31,7 @@ use pacsvault_runtime::environment;
 use pacsvault_security::http_auth::AccessSettings;
 use pacsvault_service::CacheConfig;
 use pacsvault_site::isolation::SEGMENT_BYTES;
+use pacsvault_transport::members::KnownMembers;
 use serde::Deserialize;
 
 use crate::object_store::config::{ObjectStoreConfig, RawObjectStore};
@@ -275,6 +276,19 @@ impl Config {
             source,
         })?;
         Self::parse(&text, path)
+    }
+
+    /// Returns the addresses in `join`, and the members that the node last saw.
+    pub fn known_members(&self) -> KnownMembers {
+        let configured = self.join.iter().map(|seed| seed.address.clone());
+        KnownMembers::new(&self.tls.cert, configured.collect())
+    }
+
+    /// Returns the addresses at which the node looks for the other members.
+    pub fn seeds(&self) -> Vec<String> {
+        let mut addresses = self.known_members().addresses();
+        addresses.retain(|address| *address != self.advertise);
+        addresses
     }
 
     /// Parses and validates `text`. `path` is used to resolve relative paths and in error messages.

@@ -30,7 +30,7 @@ use pacsvault_search::{SearchDatabase, SearchService};
 use pacsvault_service::{LoopbackPeer, MemberIdentity, Node, Registry, ReplicaStarter};
 use pacsvault_transport::{
     CertificateSigner, Server, ServerTls, TonicPeer, limits::CONNECTIONS_MAX,
-    link::format_error_chain, prefetch_addresses,
+    link::format_error_chain, members::KnownMembers, prefetch_addresses,
 };
 use pacsvault_volume::OpenDirectory;
 use pacsvault_web::{Application, Backend, Host};
@@ -310,7 +310,7 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
     let env: SharedEnv = TokioEnv::current();
     let descriptor_limit = descriptors::raise_limit();
     let renewal = credentials::renewal(&config);
-    let seeds = Vec::from_iter(config.join.iter().map(|seed| seed.address.clone()));
+    let seeds = config.seeds();
     tokio::select! {
         result = renewal.ensure_valid(&seeds) => result.context("cannot obtain a valid certificate")?,
         () = stop_signals.received() => return Ok(ExitReason::StopRequested),
@@ -342,12 +342,10 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
         address: config.advertise.clone(),
         roles: config.roles,
         incarnation: identity.incarnation()?,
-        join: config
-            .join
-            .iter()
-            .filter(|seed| seed.address != config.advertise)
-            .cloned()
-            .collect(),
+        join: Vec::from_iter(seeds.iter().map(|address| Target {
+            address: address.clone(),
+            name: None,
+        })),
         binary_version: env!("CARGO_PKG_VERSION").to_owned(),
     };
     // Bind the port first, so that two processes with the same configuration cannot both open the
@@ -420,8 +418,8 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
         opened.volumes,
     );
     tokio::spawn(task::service(
-        "address prefetch",
-        prefetch_member_addresses(node.clone()),
+        "member addresses",
+        track_member_addresses(node.clone(), config.known_members(), env.clone()),
     ));
     optional::store(&node, crate::site_cache::start(&node, &config));
     if let Some(task) = ops_task {
@@ -624,11 +622,14 @@ async fn follow_catalog(search: Arc<SearchDatabase>, node: Arc<Node>) {
     }
 }
 
-/// Resolves the host names of the other members before an election needs them. Never returns.
-async fn prefetch_member_addresses(node: Arc<Node>) {
+/// Resolves the host names of the other members before an election needs them, and remembers their
+/// addresses for a start without a catalog or a valid certificate. Never returns.
+async fn track_member_addresses(node: Arc<Node>, known: KnownMembers, env: SharedEnv) {
     loop {
         if let Some(layout) = node.replica().and_then(|replica| replica.layout()) {
             prefetch_addresses(&layout);
+            let known = known.clone();
+            blocking(env.as_ref(), move || known.record(&layout)).await;
         }
         tokio::time::sleep(ADDRESS_PREFETCH_INTERVAL).await;
     }

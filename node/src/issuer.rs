@@ -178,6 +178,7 @@ impl NodeIssuer {
         let redeem = v1::RedeemJoinToken {
             proof: proof.to_vec().into(),
             name: request.name,
+            volume: request.volume,
             key: key.0.to_vec().into(),
         };
         check_outcomes(

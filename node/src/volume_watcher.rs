@@ -133,6 +133,12 @@ pub fn request_volume(
         path.is_dir(),
         "{shown} is not a directory; mount the disk first"
     );
+    // On a node with dedicated disks, any other directory would fill the system disk.
+    let is_mounted = |path: &Path| files::is_mount_point(path).unwrap_or(false);
+    ensure!(
+        is_mounted(path) || !config.volumes.iter().any(|volume| is_mounted(&volume.path)),
+        "{shown} is not a mount point; mount the disk first"
+    );
     ensure!(
         !path.join(VOLUME_FILE).exists(),
         "{shown} already contains a volume"

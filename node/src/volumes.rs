@@ -204,7 +204,7 @@ fn own_volume_at(path: &Path, config: &Config, cluster: ClusterId) -> Option<Ide
 /// otherwise be formatted. Also fails if the node would not know where its cluster is.
 pub fn inherit(config: &Config, cluster: ClusterId) -> anyhow::Result<()> {
     ensure!(
-        !config.join.is_empty(),
+        !config.seeds().is_empty(),
         "node {} cannot find its cluster without its data directory; add the addresses of other \
          nodes to `join` in its configuration",
         config.name

@@ -34,7 +34,10 @@ pub enum Host {
     /// Add this host to a cluster, and start its service
     ///
     /// Run it as root. The private key is generated on this host, and the certificate is renewed
-    /// automatically.
+    /// automatically. The command waits until the service is ready.
+    ///
+    /// After you have reinstalled the operating system of a node, pass its former disks. The node
+    /// keeps its name and its data.
     #[command(after_help = examples(&[
         ("Add a storage node", "pacsvault cluster host join TOKEN --disk /srv/pacsvault/disk-1"),
         ("Add a gateway or a witness", "pacsvault cluster host join TOKEN"),
@@ -87,10 +90,11 @@ pub struct HostOptions {
     /// [default: the address that leads to the cluster]
     #[arg(long, value_name = "ADDRESS")]
     pub address: Option<String>,
-    /// Mount point of an empty disk for images. Repeat it for each disk of a storage node
+    /// Mount point of a disk for images. Repeat it for each disk of a storage node
     #[arg(long = "disk", value_name = "DIR")]
     pub disks: Vec<PathBuf>,
-    /// Write the files below this directory instead of /, and do not use systemd
+    /// Write the files below this directory instead of /, accept any directory as a disk, and do not
+    /// use systemd
     #[arg(long, value_name = "DIR")]
     pub root: Option<PathBuf>,
 }

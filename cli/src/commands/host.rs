@@ -5,9 +5,11 @@ use std::{
     fs, io,
     net::UdpSocket,
     path::{self, Path},
+    time::Duration,
 };
 
-use pacsvault_admin::installation::Installation;
+use pacsvault_admin::installation::{Installation, volume_on};
+use pacsvault_cli::dev::find_binary;
 use pacsvault_cli_args::host::{Host, HostOptions};
 use pacsvault_client::Client;
 use pacsvault_model::{
@@ -34,6 +36,9 @@ use crate::{
     failure::Failure,
     output::{Report, eprint_line, path_text, report_done, time_text},
 };
+
+/// How long a new host may take to become ready. A node first receives the catalog.
+const READY_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub async fn run(context: &Context, command: Host) -> Result<(), Failure> {
     match command {
@@ -134,6 +139,7 @@ pub fn describe_host(
         role,
         name: options
             .name
+            .or_else(|| Some(volume_on(options.disks.first()?)?.node))
             .or_else(host_name)
             .ok_or_else(|| Failure::usage("the host name is not a valid node name; set --name"))?,
         address: options
@@ -150,13 +156,15 @@ pub fn describe_host(
     })
 }
 
-pub fn start(installation: &Installation) -> Result<(), Failure> {
-    if let Some(command) = installation.start().map_err(setup_failure)? {
-        eprint_line(format!(
-            "note: systemd is not in use; start the service with `{command}`"
-        ));
-    }
-    Ok(())
+/// Returns whether the service was started, which requires systemd.
+pub fn start(installation: &Installation) -> Result<bool, Failure> {
+    let Some(command) = installation.start().map_err(setup_failure)? else {
+        return Ok(true);
+    };
+    eprint_line(format!(
+        "note: systemd is not in use; start the service with `{command}`"
+    ));
+    Ok(false)
 }
 
 pub fn setup_failure(error: io::Error) -> Failure {
@@ -170,12 +178,14 @@ async fn join(context: &Context, token: &str, options: HostOptions) -> Result<()
     let token = parse_token(token)
         .ok_or_else(|| Failure::usage("the join token is incomplete or mistyped; copy it again"))?;
     let installation = describe_host(options, token.role(), &token.endpoints)?;
-    installation.check().map_err(Failure::usage)?;
+    let volume = installation.check().map_err(Failure::usage)?;
+    let node_program = volume.map(|_| find_binary("pacsvault-node")).transpose()?;
     let key = generate_host_key(&installation.address)?;
     let pinned = Digest(token.authority[..].try_into().unwrap_or_default());
     let request = v1::EnrollRequest {
         secret: token.secret.clone(),
         name: installation.name.to_string(),
+        volume: volume.map(|id| id.0.to_vec().into()).unwrap_or_default(),
     };
     // If a response is lost, only this key can use the token again.
     let attempts = [&token.endpoints[..]; 3].concat();
@@ -193,17 +203,37 @@ async fn join(context: &Context, token: &str, options: HostOptions) -> Result<()
     installation
         .write(&key.key_pem, &response)
         .map_err(setup_failure)?;
-    start(&installation)?;
-    let site = response.terms.unwrap_or_default().site;
-    report_done(
-        context.out,
-        format!(
-            "Enrolled {} {} at {} in site {site}.",
-            role_name(token.role()),
-            installation.name,
-            installation.address
-        ),
-    )
+    if let Some(program) = node_program {
+        installation
+            .adopt_volumes(&program)
+            .map_err(setup_failure)?;
+    }
+    let enrolled = format!(
+        "{} {} at {} in site {}{}",
+        role_name(token.role()),
+        installation.name,
+        installation.address,
+        response.terms.unwrap_or_default().site,
+        volume.map_or("", |_| ", with its existing volumes")
+    );
+    if !start(&installation)? {
+        return report_done(
+            context.out,
+            format!("Enrolled {enrolled}. It is not running yet."),
+        );
+    }
+    eprint_line("Waiting for the service to become ready...");
+    tokio::task::block_in_place(|| installation.wait_until_ready(READY_TIMEOUT)).map_err(
+        |reason| {
+            let message = format!("enrolled {enrolled}, but it is not ready: {reason}");
+            Failure::new(ErrorCode::Unavailable, message).with_hint(format!(
+                "the service keeps trying; check the address and the firewall, and see \
+                 `journalctl -u pacsvault-{}`",
+                installation.program()
+            ))
+        },
+    )?;
+    report_done(context.out, format!("Enrolled {enrolled}. It is ready."))
 }
 
 async fn create_tokens(

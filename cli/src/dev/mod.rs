@@ -23,5 +23,6 @@ pub mod synthetic;
 mod topology;
 
 pub use error::{Error, PortOrigin};
+pub use processes::find_binary;
 pub use signals::TerminationSignals;
 pub use topology::{GATEWAY, NODES, site_of};

@@ -169,7 +169,7 @@ fn send_signal(child: &Child, signal: Signal) {
 
 /// Finds a binary next to this one, where it is most likely to be the same version, or else on
 /// `PATH`.
-fn find_binary(name: &str) -> Result<PathBuf, Error> {
+pub fn find_binary(name: &str) -> Result<PathBuf, Error> {
     let sibling = current_binary()?.with_file_name(name);
     let search_path = env::var_os("PATH").unwrap_or_default();
     let on_path = env::split_paths(&search_path).map(|directory| directory.join(name));

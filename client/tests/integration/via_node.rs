@@ -308,6 +308,7 @@ async fn start_node(dir: &Path) -> (Arc<FakeCluster>, Client) {
         dir.join(name)
     };
     let client = Client::connect(Config {
+        remembers_members: false,
         endpoints: vec![address],
         ca: file("ca.pem", authority.certificate_pem()),
         cert: file("main.pem", &gateway.certificate_pem),

@@ -30,6 +30,7 @@ pub mod fuzzing;
 mod lane_budget;
 pub mod limits;
 pub mod link;
+pub mod members;
 mod metadata;
 mod ok_to_stop;
 mod pacing;

@@ -5,9 +5,9 @@
 //! A token admits one key under one name. Repeating its redemption has no effect.
 
 use pacsvault_model::{
-    catalog::hosts::describe,
-    ids::{Digest, NodeName, SiteName, Tenant},
-    layout::NodeState,
+    catalog::hosts::{describe, role_name},
+    ids::{Digest, NodeName, SiteName, Tenant, VolumeId},
+    layout::{Node, NodeState},
     origin::Principal,
     policy::Policy,
     wire::{
@@ -130,9 +130,12 @@ fn redeem(
         None => {}
     }
     let principal = principal_of(&host)?;
-    if is_name_taken(txn, &principal)? {
+    if let Some(node) = former_installation(txn, &host, &request.volume)? {
+        check_reinstallation(txn, &host, node)?;
+    } else if is_name_taken(txn, &principal)? {
         return Err(refusal(&format!(
-            "the name {principal} is in use or has grants; choose another one with --name"
+            "the name {principal} is in use or has grants; choose another one with --name, or \
+             give a reinstalled node its former disks"
         )));
     }
     if terms.role() == HostRole::Gateway {
@@ -161,6 +164,61 @@ fn redeem(
         encode_framed(&record),
     );
     Ok(true)
+}
+
+/// Returns the member of which `host` is a new installation: the owner of its `volume`, or the
+/// witness with its name, which has no data to lose.
+fn former_installation<'a>(
+    txn: &'a Txn<'_, '_>,
+    host: &v1::Host,
+    volume: &[u8],
+) -> Result<Option<&'a Node>, CommandError> {
+    let is_same =
+        |node: &&Node| node.name.as_str() == host.name && node.state != NodeState::Removed;
+    if volume.is_empty() {
+        let member = txn.layout.nodes.values().find(is_same);
+        return Ok(
+            member.filter(|node| host.role() == HostRole::Witness && !node.roles.stores_shards())
+        );
+    }
+    let volume = VolumeId(parse_fixed("volume", volume).map_err(rejected)?);
+    match txn.layout.node_of(volume).filter(is_same) {
+        None => Err(refusal(
+            "the disks belong to another cluster or to a removed node; erase them only if you no \
+             longer need their data",
+        )),
+        owner => Ok(owner),
+    }
+}
+
+/// Checks that `host` may replace the key of `owner`.
+fn check_reinstallation(
+    txn: &Txn<'_, '_>,
+    host: &v1::Host,
+    owner: &Node,
+) -> Result<(), CommandError> {
+    let name = &host.name;
+    let role = if owner.roles.stores_shards() {
+        HostRole::Node
+    } else {
+        HostRole::Witness
+    };
+    if host.role() != role || host.site != owner.site.as_str() {
+        return Err(refusal(&format!(
+            "this host is a new installation of {name}, which needs a token for {}@{}",
+            role_name(role),
+            owner.site
+        )));
+    }
+    if txn.policy.is_blocked(&principal_of(host)?.to_string()) {
+        return Err(refusal(&format!("node {name} is blocked")));
+    }
+    if matches!(owner.state, NodeState::Up | NodeState::Suspect) {
+        return Err(refusal(&format!(
+            "node {name} is still in service; try again when the cluster has marked it as down"
+        )));
+    }
+    Ok(())
 }
 
 /// A host can take over the name of a removed node, or of an enrolled gateway that has shut down.

@@ -8,12 +8,14 @@
 use pacsvault_model::{
     catalog::{Error, Rejection, View, command::JoinNode},
     ids::Digest,
+    layout::{Layout, Node, NodeState},
     origin::Principal,
     wire::v1::{self, HostRole},
 };
 
 use crate::{
     context::{CommandError, not_allowed},
+    node_keys,
     tables::{Table, read_message, scan_prefix},
 };
 
@@ -31,6 +33,27 @@ pub fn has_other_key(view: &dyn View, principal: &Principal, key: Digest) -> Res
 /// Returns the record of an enrolled or admitted host.
 pub fn get(view: &dyn View, principal: &Principal) -> Result<Option<v1::Host>, Error> {
     read_message(view, &row_key(principal))
+}
+
+/// Returns the witness that `join` replaces, because its name has been enrolled again with the key
+/// of `join`.
+pub(crate) fn reinstalled_witness<'a>(
+    view: &dyn View,
+    layout: &'a Layout,
+    join: &JoinNode,
+) -> Result<Option<&'a Node>, Error> {
+    let former = layout.nodes.values().find(|node| {
+        node.name == join.name
+            && node.incarnation != join.incarnation
+            && matches!(node.state, NodeState::Down | NodeState::Lost)
+    });
+    let (Some(former), Some(key)) = (former, join.key) else {
+        return Ok(None);
+    };
+    let is_enrolled = get(view, &Principal::Node(join.name.clone()))?
+        .is_some_and(|host| host.role() == HostRole::Witness && host.key == key.0[..]);
+    let is_new_key = !node_keys::is_registered(view, former.id, key)?;
+    Ok((is_enrolled && is_new_key && !former.roles.stores_shards()).then_some(former))
 }
 
 pub(crate) fn row_key(principal: &Principal) -> Vec<u8> {

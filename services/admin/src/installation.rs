@@ -8,21 +8,37 @@
 use std::{
     fs, io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    os::unix::fs::{MetadataExt, chown},
+    os::unix::{
+        fs::{MetadataExt, chown, lchown},
+        process::CommandExt,
+    },
     path::{Path, PathBuf},
     process::Command,
+    thread,
+    time::{Duration, Instant},
 };
 
 use pacsvault_keys::file::KEYRING_FILE;
 use pacsvault_model::{
-    ids::NodeName,
+    ids::{NodeName, VolumeId},
     wire::v1::{self, HostRole},
 };
-use pacsvault_runtime::files::{self, IfExists, PendingFile};
+use pacsvault_runtime::{
+    files::{self, IfExists, PendingFile},
+    http,
+};
 use pacsvault_security::{http_auth::generate_token, pki::HOST_CA_FILE};
+use pacsvault_volume::{Identity, format::IDENTITY_NAME};
 use serde_json::json;
 
 const NODE_PORT: u16 = 7400;
+const READINESS_INTERVAL: Duration = Duration::from_millis(500);
+const READINESS_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Returns the identity of the volume on `disk`, if it has one.
+pub fn volume_on(disk: &Path) -> Option<Identity> {
+    Identity::decode(&fs::read(disk.join(IDENTITY_NAME)).ok()?).ok()
+}
 
 /// The local settings of a new host.
 pub struct Installation {
@@ -53,12 +69,13 @@ impl Installation {
         }
     }
 
-    /// Checks that the host is unused, and that this process may configure it.
+    /// Checks that the host is not configured, and that this process may configure it. If the disks
+    /// belong to an earlier installation of the same node, returns one of their volumes.
     ///
     /// # Errors
     ///
     /// Returns a message for the operator.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<Option<VolumeId>, String> {
         let config = self.config_path();
         if config.exists() {
             return Err(format!(
@@ -71,35 +88,60 @@ impl Installation {
                 "a storage node needs at least one --disk, and other hosts take none".to_owned(),
             );
         }
-        let data_dir =
-            Some(self.data_dir()).filter(|dir| self.role != HostRole::Gateway && dir.exists());
-        let directories = Vec::from_iter(self.disks.iter().chain(&data_dir));
-        for (index, dir) in directories.iter().enumerate() {
-            let entries = fs::read_dir(dir)
-                .map_err(|error| format!("cannot read {}: {error}", dir.display()))?;
-            if entries
-                .flatten()
-                .any(|entry| entry.file_name() != "lost+found")
-                || directories[..index].contains(dir)
-            {
-                return Err(format!(
-                    "{} must be empty, and must be used only once",
-                    dir.display()
-                ));
-            }
-        }
+        let volume = self.check_disks()?;
         let parent = config
             .ancestors()
             .find(|dir| dir.exists())
             .unwrap_or(&self.root);
         PendingFile::for_path(&parent.join("probe"), 0o600)
-            .map(drop)
+            .map(|_| volume)
             .map_err(|error| {
                 format!(
                     "cannot write to {}: {error}; run this command as root",
                     parent.display()
                 )
             })
+    }
+
+    fn check_disks(&self) -> Result<Option<VolumeId>, String> {
+        let existing = self.disks.iter().find_map(|disk| volume_on(disk));
+        for (index, disk) in self.disks.iter().enumerate() {
+            let shown = disk.display();
+            let unreadable = |error| format!("cannot read {shown}: {error}");
+            if self.disks[..index].contains(disk) {
+                return Err(format!("{shown} is given more than once"));
+            }
+            if self.is_system_root() && !files::is_mount_point(disk).map_err(unreadable)? {
+                return Err(format!(
+                    "{shown} is not a mount point, so images would fill the system disk; mount its \
+                     disk. For a test, run `mount --bind {shown} {shown}`"
+                ));
+            }
+            match volume_on(disk) {
+                Some(found) if found.node != self.name => {
+                    return Err(format!("{shown} is a disk of node {}", found.node));
+                }
+                Some(_) => {}
+                None if existing.is_some() => {
+                    return Err(format!(
+                        "{shown} has no volume, unlike the other disks; leave it out, and add it \
+                         afterward with `pacsvault-node add-volume`"
+                    ));
+                }
+                None if !is_empty(disk).map_err(unreadable)? => {
+                    return Err(format!("{shown} must be empty"));
+                }
+                None => {}
+            }
+        }
+        if existing.is_none() && self.role != HostRole::Gateway && self.has_data() {
+            return Err(format!("{} must be empty", self.data_dir().display()));
+        }
+        Ok(existing.map(|identity| identity.volume))
+    }
+
+    fn has_data(&self) -> bool {
+        self.data_dir().exists() && !is_empty(&self.data_dir()).unwrap_or(false)
     }
 
     /// Writes all files, and gives them and the disks to the owner of `etc/pacsvault`.
@@ -112,10 +154,13 @@ impl Installation {
         fs::create_dir_all(&dir)?;
         let account = fs::metadata(self.root.join("etc/pacsvault"))?;
         let transfer = |path: &PathBuf| chown(path, Some(account.uid()), Some(account.gid()));
-        self.disks.iter().chain([&dir]).try_for_each(transfer)?;
+        transfer(&dir)?;
         if self.role != HostRole::Gateway {
             fs::create_dir_all(self.data_dir())?;
-            transfer(&self.data_dir())?;
+            // The account can have another ID than before a reinstallation.
+            for dir in self.disks.iter().chain([&self.data_dir()]) {
+                transfer_tree(dir, &account)?;
+            }
         }
         let web_token = (self.role == HostRole::Gateway).then(generate_token);
         for (path, text) in [
@@ -135,6 +180,32 @@ impl Installation {
         Ok(())
     }
 
+    /// Prepares a reinstalled node to rejoin with its volumes, unless it still has its data
+    /// directory. `program` is the path of `pacsvault-node`.
+    ///
+    /// # Errors
+    ///
+    /// Fails with the message of that program.
+    pub fn adopt_volumes(&self, program: &Path) -> io::Result<()> {
+        if self.has_data() {
+            return Ok(());
+        }
+        let account = fs::metadata(self.data_dir())?;
+        let output = Command::new(program)
+            .arg("--config")
+            .arg(self.config_path())
+            .arg("--reset-replica")
+            .uid(account.uid())
+            .gid(account.gid())
+            .output()?;
+        if output.status.success() {
+            return Ok(());
+        }
+        Err(io::Error::other(
+            String::from_utf8_lossy(&output.stderr).into_owned(),
+        ))
+    }
+
     /// Enables and starts the service. Without systemd, returns the command that starts it.
     ///
     /// # Errors
@@ -142,7 +213,7 @@ impl Installation {
     /// Fails if the service does not start.
     pub fn start(&self) -> io::Result<Option<String>> {
         let unit = format!("pacsvault-{}", self.program());
-        if self.root != Path::new("/") || !Path::new("/run/systemd/system").exists() {
+        if !self.is_system_root() || !Path::new("/run/systemd/system").exists() {
             return Ok(Some(format!(
                 "{unit} --config {}",
                 self.config_path().display()
@@ -160,7 +231,59 @@ impl Installation {
         Ok(None)
     }
 
-    fn program(&self) -> &'static str {
+    /// Blocks until the service reports that it is ready, which requires contact with the cluster.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason why it is not ready after `timeout`.
+    pub fn wait_until_ready(&self, timeout: Duration) -> Result<(), String> {
+        let url = format!("http://{}/readyz", self.operations_address());
+        let started_at = Instant::now();
+        loop {
+            let response = http::send(http::Request {
+                url: &url,
+                credential: None,
+                body: None,
+                ca_pem: "",
+                timeout: READINESS_REQUEST_TIMEOUT,
+            });
+            let reason = match response {
+                Ok(response) if response.status.is_success() => return Ok(()),
+                Ok(response) => String::from_utf8_lossy(&response.body).trim().to_owned(),
+                Err(error) => error.to_string(),
+            };
+            if started_at.elapsed() >= timeout {
+                return Err(reason);
+            }
+            thread::sleep(READINESS_INTERVAL);
+        }
+    }
+
+    fn is_system_root(&self) -> bool {
+        self.root == Path::new("/")
+    }
+
+    /// Returns the IP addresses on which the host serves other hosts and itself.
+    fn listen_addresses(&self) -> (IpAddr, IpAddr) {
+        let loopback = IpAddr::from(Ipv4Addr::LOCALHOST);
+        match self.address.parse::<IpAddr>() {
+            Ok(ip) if ip.is_loopback() => (ip, ip),
+            Ok(IpAddr::V6(_)) => (Ipv6Addr::UNSPECIFIED.into(), loopback),
+            Ok(IpAddr::V4(_)) | Err(_) => (Ipv4Addr::UNSPECIFIED.into(), loopback),
+        }
+    }
+
+    fn operations_address(&self) -> SocketAddr {
+        let port = if self.role == HostRole::Gateway {
+            9401
+        } else {
+            9400
+        };
+        SocketAddr::new(self.listen_addresses().1, port)
+    }
+
+    /// Returns `node` or `gateway`.
+    pub fn program(&self) -> &'static str {
         if self.role == HostRole::Gateway {
             "gateway"
         } else {
@@ -178,15 +301,10 @@ impl Installation {
 
     fn config_text(&self, enrollment: &v1::EnrollResponse) -> String {
         let terms = enrollment.terms.clone().unwrap_or_default();
-        let loopback = IpAddr::from(Ipv4Addr::LOCALHOST);
-        let (public_ip, private_ip) = match self.address.parse::<IpAddr>() {
-            Ok(ip) if ip.is_loopback() => (ip, ip),
-            Ok(IpAddr::V6(_)) => (Ipv6Addr::UNSPECIFIED.into(), loopback),
-            Ok(IpAddr::V4(_)) | Err(_) => (Ipv4Addr::UNSPECIFIED.into(), loopback),
-        };
+        let (public_ip, private_ip) = self.listen_addresses();
         let settings = if self.role == HostRole::Gateway {
             json!({
-                "ops_listen": SocketAddr::new(private_ip, 9401),
+                "ops_listen": self.operations_address(),
                 "cluster": {
                     "endpoints": enrollment.endpoints,
                     "site": terms.site,
@@ -216,7 +334,7 @@ impl Installation {
                 "data_dir": self.data_dir().to_string_lossy(),
                 "listen": SocketAddr::new(public_ip, NODE_PORT),
                 "advertise": self.endpoint(),
-                "ops_listen": SocketAddr::new(private_ip, 9400),
+                "ops_listen": self.operations_address(),
                 "join": enrollment.endpoints,
                 "tls": {"ca": "node/ca.pem", "cert": "node/host.pem", "key": "node/host.key"},
                 "volumes": volumes,
@@ -226,5 +344,73 @@ impl Installation {
         format!(
             "# The settings of this host. For the shared ones, see `pacsvault cluster config`.\n{tables}"
         )
+    }
+}
+
+fn is_empty(dir: &Path) -> io::Result<bool> {
+    let mut entries = fs::read_dir(dir)?.flatten();
+    Ok(entries.all(|entry| entry.file_name() == "lost+found"))
+}
+
+/// Gives `dir` and its contents to the owner of `account`, without following the links in it.
+fn transfer_tree(dir: &Path, account: &fs::Metadata) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if !entry.file_type()?.is_dir() {
+            lchown(entry.path(), Some(account.uid()), Some(account.gid()))?;
+        } else if entry.file_name() != "lost+found" {
+            transfer_tree(&entry.path(), account)?;
+        }
+    }
+    chown(dir, Some(account.uid()), Some(account.gid()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        io::{BufRead, BufReader, Write},
+        net::TcpListener,
+    };
+
+    use super::*;
+
+    fn node(disk: &Path, address: &str) -> Installation {
+        Installation {
+            role: HostRole::Node,
+            name: "a1".parse().expect("a valid name"),
+            address: address.to_owned(),
+            disks: vec![disk.to_owned()],
+            root: "/".into(),
+        }
+    }
+
+    #[test]
+    fn mount_point_without_its_disk_is_refused() {
+        let dir = tempfile::tempdir().expect("a directory");
+        for (disk, reason) in [
+            (dir.path(), "not a mount point"),
+            (Path::new("/"), "must be empty"),
+        ] {
+            let error = node(disk, "10.0.0.1").check_disks().expect_err(reason);
+            assert!(error.contains(reason), "{error}");
+        }
+    }
+
+    #[test]
+    fn host_is_ready_only_when_its_service_says_so() {
+        let [.., high, low] = std::process::id().to_be_bytes();
+        let host = node(Path::new("/"), &format!("127.199.{high}.{low}"));
+        let listener = TcpListener::bind(host.operations_address()).expect("a free address");
+        thread::spawn(move || {
+            for status in ["503 Service Unavailable", "200 OK"] {
+                let (mut stream, _) = listener.accept().expect("a connection");
+                let mut lines = BufReader::new(&stream).lines().map_while(Result::ok);
+                lines.find(String::is_empty);
+                write!(stream, "HTTP/1.0 {status}\r\n\r\nno leader\n").expect("a response");
+            }
+        });
+        for expected in [Err("no leader".to_owned()), Ok(())] {
+            assert_eq!(host.wait_until_ready(Duration::ZERO), expected);
+        }
     }
 }

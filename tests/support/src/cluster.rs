@@ -381,6 +381,7 @@ impl TestCluster {
         let pki = self.processes.pki_dir();
         Ok(Config {
             endpoints: self.processes.seeds(),
+            remembers_members: false,
             ca: pki.join("ca.pem"),
             cert: pki.join("gateway-demo.pem"),
             key: pki.join("gateway-demo.key"),

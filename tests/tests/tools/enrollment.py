@@ -17,7 +17,8 @@ from pydicom.uid import ExplicitVRLittleEndian, RawDataStorage, generate_uid
 from pynetdicom import AE
 
 BIN_DIR, LIBFAKETIME = sys.argv[1:3]
-HOSTS = {"a2": "node@a", "b1": "node@b", "b2": "node@b", "witness": "witness@c", "gateway": "gateway@a"}
+# The gateway enrolls first, so that its configuration names only the first node.
+HOSTS = {"gateway": "gateway@a", "witness": "witness@c", "a2": "node@a", "b1": "node@b", "b2": "node@b"}
 NETWORK = f"127.{random.randrange(200, 250)}.{random.randrange(256)}"
 ADDRESSES = {name: f"{NETWORK}.{number}" for number, name in enumerate(["a1", *HOSTS, "spare"], 1)}
 LIFETIME_S = 120
@@ -102,12 +103,13 @@ def hosts_join_with_one_command_each():
         start(name)
     run("gateway peer add CT1 --source-addresses 127.0.0.0/8 --allow store")
     wait_until("the first C-STORE", store)
-    run(f"cluster host join {issued['token']} {host_options('spare', 'gateway')}", "already used by gateway")
+    run(f"cluster host join {issued['token']} {host_options('spare')}", "already used by b2")
 
 
 def hosts_receive_only_the_secrets_of_their_role():
     for name, secrets in [("b1", {"keyring.toml", "host-ca.key"}), ("gateway", {"keyring.toml", "web-token"}), ("witness", set())]:
-        assert set(os.listdir(config_of(name).with_suffix(""))) == {"ca.pem", "host.pem", "host.key"} | secrets
+        files = set(os.listdir(config_of(name).with_suffix(""))) - {"host.members"}
+        assert files == {"ca.pem", "host.pem", "host.key"} | secrets
     assert "gateway-complete-keyring" not in run("security check --json", fails="")
 
 
@@ -153,6 +155,27 @@ def only_the_enrolled_key_of_a_node_obtains_a_certificate():
     wait_until("a chain from the host CA", lambda: (directory / "host.pem").read_text().count("BEGIN") == 2)
 
 
+def reinstalled_node_keeps_its_name_and_its_disks():
+    run("cluster config set healing.down_after=5s")
+    for name, lost in [("a2", "a2"), ("b2", "b2/etc"), ("witness", "witness")]:
+        old = volumes(name)
+        kill(name)
+        shutil.rmtree(lost)
+        role = HOSTS[name].partition("@")[0]
+        join = f"--root {name} --address {ADDRESSES[name]} " + (f"--disk {name}-disk" if old else f"--name {name}")
+        run(f"cluster host join {token(f'{role}@elsewhere')} {join}", f"needs a token for {HOSTS[name]}")
+        wait_until("the node is down", lambda: is_marked_down(name))
+        run(f"cluster host join {token(HOSTS[name])} {join}")
+        start(name)
+        wait_until("the former volumes", lambda: name in nodes() and volumes(name) == old and not is_marked_down(name))
+    run("cluster config unset healing.down_after")
+
+
+def is_marked_down(name):
+    status = json.loads(run("status --json", fails="") or "{}")
+    return any(node["name"] == name and node["layout_state"] == "down" for node in status.get("nodes", []))
+
+
 def token_waits_for_approval():
     Path("policy.toml").write_text(run("access policy show") + '[[tenants]]\nname = "main"\nrequire_approval = true\n')
     run("access policy apply policy.toml --yes", "no second approver")
@@ -196,12 +219,12 @@ def no_store_fails_during_three_certificate_lifetimes():
         assert store()
 
 
-def cluster_starts_after_all_certificates_have_expired():
+def cluster_starts_with_expired_certificates_and_without_its_first_node():
     kill(*list(PROCESSES))
     ENVIRONMENT.update(LD_PRELOAD=LIBFAKETIME, FAKETIME="+10m", FAKETIME_DONT_FAKE_MONOTONIC="1")
-    for name in ["a1", "a2", "b1", "b2", "spare"]:
+    for name in ["a2", "b1", "b2", "spare"]:
         start(name)
-    wait_until("the storage nodes", lambda: len(nodes()) == 5)
+    wait_until("the storage nodes", lambda: len(nodes()) == 4)
     start("witness")
     start("gateway")
     wait_until("all hosts", lambda: "witness" in nodes() and store())
@@ -216,11 +239,12 @@ with tempfile.TemporaryDirectory(dir=Path.cwd()) as directory:
         bad_token_leaves_nothing_behind()
         certificate_alone_cannot_join()
         only_the_enrolled_key_of_a_node_obtains_a_certificate()
+        reinstalled_node_keeps_its_name_and_its_disks()
         token_waits_for_approval()
         if "--full" in sys.argv:
             no_store_fails_during_three_certificate_lifetimes()
         disks_come_and_go_without_a_restart()
-        cluster_starts_after_all_certificates_have_expired()
+        cluster_starts_with_expired_certificates_and_without_its_first_node()
     except Exception:
         for path in Path().glob("*.log"):
             print(f"--- {path}", *path.read_text().splitlines()[-8:], sep="\n", file=sys.stderr)

@@ -80,7 +80,10 @@ pub async fn run(context: &Context, args: CreateCluster) -> Result<(), Failure> 
     }
     let is_installed = client_config.exists() && installation.config_path().exists();
     if !is_installed {
-        installation.check().map_err(Failure::usage)?;
+        if installation.check().map_err(Failure::usage)?.is_some() {
+            return Err(Failure::usage("the disks belong to an existing cluster")
+                .with_hint("to add a reinstalled node to it, run `pacsvault cluster host join`"));
+        }
         fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
@@ -135,7 +138,7 @@ pub async fn run(context: &Context, args: CreateCluster) -> Result<(), Failure> 
             "Created the cluster, with {} as its first node.\n\n\
              If you lose the keys, you lose all data. Give each file in {dir}/shares to a different\n\
              person, with a copy of {dir}/keys.bundle. When the other hosts have joined, move\n\
-             {dir} off this server, and add a node of each site to `endpoints` in its config.toml.\n\n\
+             {dir} off this server.\n\n\
              Add hosts with `pacsvault cluster host token ROLE@SITE...`.",
             installation.name
         ),

@@ -41,6 +41,21 @@ const TEMP_PREFIX: &str = ".pacsvault-";
 /// The number of random alphanumeric characters after the prefix, which provide 71 bits of entropy.
 const TEMP_RANDOM_CHARS: usize = 12;
 
+/// Returns whether a file system is mounted at `dir`. A bind mount counts.
+///
+/// # Errors
+///
+/// Fails if `dir` or the mount table cannot be read.
+pub fn is_mount_point(dir: &Path) -> io::Result<bool> {
+    let escaped = fs::canonicalize(dir)?
+        .to_string_lossy()
+        .replace(' ', "\\040");
+    let mounts = fs::read_to_string("/proc/self/mounts")?;
+    Ok(mounts
+        .lines()
+        .any(|mount| mount.split(' ').nth(1) == Some(&escaped)))
+}
+
 /// The action to take if the destination path already exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IfExists {

@@ -234,7 +234,8 @@ impl Cluster {
         }
         object_storage::check_roles(&layout, join)?;
         object_storage::check_ownership(&layout, join)?;
-        let predecessor = object_storage::predecessor(&layout, join)?;
+        let predecessor = object_storage::predecessor(&layout, join)?
+            .or(crate::hosts::reinstalled_witness(overlay, &layout, join)?);
         // A node that replaces its predecessor under the same name also removes it.
         let replaced =
             predecessor.filter(|node| node.name == join.name && node.state != NodeState::Removed);
