@@ -243,6 +243,7 @@ rules:
     resourceNames:
       - pacsvault-keys
       - pacsvault-nodes
+      - pacsvault-evictor
       - pacsvault-operator
       - pacsvault-gateway-a
 ---

@@ -247,6 +247,7 @@ rules:
     resourceNames:
       - pacsvault-keys
       - pacsvault-nodes
+      - pacsvault-evictor
       - pacsvault-operator
       - pacsvault-gateway-a
       - pacsvault-gateway-b

@@ -249,6 +249,7 @@ rules:
       - pacsvault-keys
       - pacsvault-nodes
       - pacsvault-nodes-w
+      - pacsvault-evictor
       - pacsvault-operator
       - pacsvault-gateway-a
       - pacsvault-gateway-b

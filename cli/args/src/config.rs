@@ -57,10 +57,16 @@ pub enum Config {
     ///
     /// A setting or a peer is removed only if a file with the same name contained it before.
     /// Everything else is kept, including the peers that were added with `gateway peer add`.
+    ///
+    /// An outdated file could stop a modality, so removing or changing an existing peer, or a
+    /// setting of the gateways or tenants, needs `--yes`.
     #[command(after_help = examples(&[("Apply a file from version control", "pacsvault cluster config apply cluster.toml")]))]
     Apply {
         /// TOML file
         file: PathBuf,
+        /// Confirm changes to existing peers and to the settings of gateways and tenants
+        #[arg(long)]
+        yes: bool,
     },
     /// Show the last 100 changes and who made them
     #[command(after_help = examples(&[("Show the changes", "pacsvault cluster config history")]))]

@@ -96,7 +96,8 @@ pub enum Pki {
     /// Use this command to keep the CA's private key outside Kubernetes, and install the Helm chart
     /// with secrets.generate=false.
     ///
-    /// The output contains the Namespace and the Secrets pacsvault-nodes, pacsvault-operator and
+    /// The output contains the Namespace and the Secrets pacsvault-nodes, pacsvault-operator,
+    /// pacsvault-evictor and
     /// pacsvault-gateway-SITE. The CA, keys and certificates are created in the directory if they
     /// are missing and reused otherwise, so you can run the command again. Keep the directory safe.
     ///

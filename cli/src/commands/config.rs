@@ -74,11 +74,7 @@ pub async fn run(context: &Context, command: Config) -> Result<(), Failure> {
                 )));
             }
         }
-        Config::Apply { file } => {
-            let (document, manager) = read_document(&file)?;
-            let plan = update(out, &client, |draft| draft.apply(&document, &manager)).await?;
-            note_other_peers(&plan, &document);
-        }
+        Config::Apply { file, yes } => apply(out, &client, &file, yes).await?,
         Config::History => {
             let history = client
                 .call(v1::GetConfigRequest { history: true })
@@ -90,6 +86,31 @@ pub async fn run(context: &Context, command: Config) -> Result<(), Failure> {
             history.iter().for_each(|entry| out.print(entry));
         }
     }
+    Ok(())
+}
+
+async fn apply(out: Output, client: &Client, file: &Path, yes: bool) -> Result<(), Failure> {
+    let (document, manager) = read_document(file)?;
+    let preview = cluster_config::plan(client, |draft| draft.apply(&document, &manager))
+        .await
+        .map_err(to_failure)?;
+    let disruptions = preview.old.disruptions(&preview.new);
+    if !yes && !disruptions.is_empty() {
+        print_differences(out, &preview);
+        let message = format!("{} would {}", path_text(file), list_text(disruptions, 10));
+        return Err(Failure::usage(message).with_hint(
+            "nothing was changed; `pacsvault gateway peer list` shows which peers are in use. If \
+             the file is current, add --yes",
+        ));
+    }
+    let plan = update(out, client, |draft| {
+        if !yes && draft.base.stored.version != preview.old.stored.version {
+            let problem = "someone else has just changed it; run the command again";
+            return Err(InvalidField::new("configuration", problem));
+        }
+        draft.apply(&document, &manager)
+    });
+    note_other_peers(&plan.await?, &document);
     Ok(())
 }
 

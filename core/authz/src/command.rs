@@ -39,7 +39,7 @@ use pacsvault_model::{
         removal::RemovalMode,
         tiering,
     },
-    config::affects_access,
+    config::{ConfigChange, affects_access},
     documents::DELETE_MARKER,
     ids::{Digest, NodeName, ObjectKey, ObjectScope, Tenant, VersionNumber},
     layout::{Layout, NodeState, VolumeState},
@@ -111,6 +111,8 @@ pub enum Requirement<'a> {
     /// [`Permission::DELETE`]. [`Permission::STORE`] is sufficient for a specific version of a
     /// disposable document, which is temporary data that is never retained.
     Delete(&'a ObjectKey, Option<VersionNumber>),
+    /// [`Permission::MANAGE_PEERS`] in the tenants of the peers, before and after the change.
+    Peers(&'a ConfigChange),
     /// The permissions of all the commands in a job or an approval request.
     Commands(&'a [Command]),
     /// The permissions of all commands in the pending approval request with this digest.
@@ -249,6 +251,9 @@ fn governance_rule(command: &GovernanceCommand) -> CommandRule<'_> {
             DirectToLeader,
             One(Permission::ADMINISTER_ACCESS.for_action("enroll"), Cluster),
         ),
+        GovernanceCommand::ChangeConfig(change) if change.is_about_peers() => {
+            (DirectToLeader, Requirement::Peers(change))
+        }
         GovernanceCommand::ChangeConfig(change) => {
             let permission = if change.keys().any(affects_access) {
                 Permission::ADMINISTER_ACCESS.for_action("set-config")
@@ -543,6 +548,7 @@ pub fn is_forwardable(command: &Command) -> bool {
         Requirement::Commit(_) => true,
         Requirement::All(..)
         | Requirement::Delete(..)
+        | Requirement::Peers(_)
         | Requirement::Commands(_)
         | Requirement::PendingRequest(_)
         | Requirement::Job(_)

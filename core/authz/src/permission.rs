@@ -4,7 +4,7 @@
 
 use pacsvault_model::{
     ids::{BucketName, ObjectScope, Tenant},
-    policy::{ACCESS_ADMIN, BACKUP, ROLES},
+    policy::{ACCESS_ADMIN, BACKUP, PEER_ADMIN, ROLES},
 };
 
 /// The requirements that a requester must meet under the access policy to perform one operation.
@@ -84,6 +84,16 @@ impl Permission {
         "read-policy",
         &["operator", ACCESS_ADMIN, "auditor", BACKUP],
     );
+    /// Read the cluster configuration, with the peers of a tenant.
+    pub const READ_CONFIG: Self = Self::new(
+        "read-policy",
+        &["operator", ACCESS_ADMIN, PEER_ADMIN, "auditor", BACKUP],
+    );
+    /// Add, change or remove the peers of a tenant.
+    pub const MANAGE_PEERS: Self = Self {
+        destructive: true,
+        ..Self::new("set-config", &[PEER_ADMIN, ACCESS_ADMIN])
+    };
     /// View the access keys in the console.
     pub const VIEW_ACCESS_KEYS: Self =
         Self::new("read-policy", &["operator", ACCESS_ADMIN, "auditor"]);
@@ -102,6 +112,8 @@ impl Permission {
     pub const STOP_JOB: Self = Self::new("set-job-state", &["curator", "operator"]);
     /// Manage nodes, volumes, profiles and encryption keys.
     pub const OPERATE: Self = Self::new("operate", &["operator"]);
+    /// Obtain the permission to stop a node.
+    pub const STOP_NODE: Self = Self::new("operate", &["operator", "evictor"]);
     /// Empty the trash, fence a volume, or remove a node.
     pub const CONTROL: Self = Self {
         destructive: true,

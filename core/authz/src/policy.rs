@@ -14,8 +14,8 @@ use pacsvault_model::{
     ids::COMMITMENTS_BUCKET,
     origin::Principal,
     policy::{
-        BACKUP, CERTIFICATE_KINDS, Person, Policy, WILDCARD, access_keys::S3, matches_subject,
-        mfa_max_age_s, subject_kind,
+        ACCESS_ADMIN, BACKUP, CERTIFICATE_KINDS, Person, Policy, WILDCARD, access_keys::S3,
+        matches_subject, mfa_max_age_s, subject_kind,
     },
     wire::v1,
 };
@@ -323,6 +323,11 @@ fn describe_missing_role(subject: &str, permission: Permission, scope: GrantScop
         _ => (permission, scope),
     };
     let kind = subject_kind(subject);
+    if kind == "gateway" && permission.roles() == [ACCESS_ADMIN] {
+        return "this operation is not available through a gateway; use the `pacsvault` command \
+                with an operator certificate"
+            .to_owned();
+    }
     let is_backup = kind == BACKUP && permission.roles().contains(&BACKUP);
     let roles = permission.roles().join(" or ");
     let cause = match scope {
@@ -348,11 +353,13 @@ fn describe_missing_role(subject: &str, permission: Permission, scope: GrantScop
         _ if permission.roles().contains(&kind) => (kind, scope),
         _ => (*permission.roles().first().unwrap_or(&"reader"), scope),
     };
-    let unattended = if permission.is_destructive() && CERTIFICATE_KINDS.contains(&kind) {
-        " --unattended"
-    } else {
-        ""
-    };
+    let needs_user = kind == "gateway" && permission == Permission::MANAGE_PEERS;
+    let unattended =
+        if permission.is_destructive() && CERTIFICATE_KINDS.contains(&kind) && !needs_user {
+            " --unattended"
+        } else {
+            ""
+        };
     format!(
         "{cause}; an access administrator can run `{}{unattended}`",
         grant_command(subject, role, scope)

@@ -6,6 +6,9 @@
 //! Every valid policy has an unattended grant of the access-admin role, in all tenants, to an
 //! operator certificate. An unattended grant needs no signed-in user, so an outage of the identity
 //! provider does not lock out all administrators.
+//!
+//! No gateway has that role. A request needs its role for both the user and the gateway, so a
+//! compromised gateway cannot change the policy or enroll a host with the tokens of its users.
 
 pub mod access_keys;
 pub mod cold_rules;
@@ -26,7 +29,7 @@ use crate::{
 };
 
 /// The names of all roles.
-pub const ROLES: [&str; 9] = [
+pub const ROLES: [&str; 11] = [
     "reader",
     "writer",
     "reconciler",
@@ -34,14 +37,18 @@ pub const ROLES: [&str; 9] = [
     "auditor",
     "operator",
     ACCESS_ADMIN,
+    PEER_ADMIN,
     "emergency",
     BACKUP,
+    "evictor",
 ];
 /// The role that can change the policy. Its holder can grant any role, so it is separate from the
 /// operator role, which must not lead to PHI.
 pub const ACCESS_ADMIN: &str = "access-admin";
+/// The role that can change the DICOM and HL7 peers of a tenant.
+pub const PEER_ADMIN: &str = "peer-admin";
 /// The roles and the kinds of subject that can give a two-person approval.
-const APPROVER_ROLES: [&str; 3] = ["curator", "operator", ACCESS_ADMIN];
+const APPROVER_ROLES: [&str; 4] = ["curator", "operator", ACCESS_ADMIN, PEER_ADMIN];
 const APPROVER_KINDS: [&str; 3] = ["operator", "user", "group"];
 /// The name of the backup role and certificate kind. It is also the purpose recorded for every read
 /// by a backup certificate.
@@ -468,6 +475,12 @@ fn check_grant(grant: &v1::Grant, kinds: &[&str]) -> Parsed<()> {
             ROLES.join(", ")
         )
     })?;
+    let administers_access = grant.roles.iter().any(|role| role == ACCESS_ADMIN);
+    ensure(
+        !administers_access || subject_kind(&grant.subject) != "gateway",
+        "grants.roles",
+        || format!("a gateway cannot have {ACCESS_ADMIN}; to manage peers, grant it {PEER_ADMIN}"),
+    )?;
     let rule = || {
         format!(
             "applies only to certificate subjects, and {} is not a certificate",

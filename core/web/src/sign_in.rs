@@ -39,7 +39,7 @@ use crate::{
 const FORM_BYTES_MAX: usize = 4 << 10;
 
 /// The permissions that decide which pages and buttons the application offers in a tenant.
-const TENANT_PERMISSIONS: [(&str, Permission); 8] = [
+const TENANT_PERMISSIONS: [(&str, Permission); 10] = [
     ("read", Permission::READ),
     ("store", Permission::STORE),
     ("curate", Permission::CURATE),
@@ -48,11 +48,8 @@ const TENANT_PERMISSIONS: [(&str, Permission); 8] = [
     ("jobs", Permission::EXPLAIN),
     ("audit", Permission::AUDIT),
     ("emergency", Permission::EMERGENCY),
-];
-/// The same for the whole cluster.
-const CLUSTER_PERMISSIONS: [(&str, Permission); 2] = [
-    ("peers", Permission::READ_POLICY),
-    ("configure", Permission::ADMINISTER_ACCESS),
+    ("peers", Permission::READ_CONFIG),
+    ("configure", Permission::MANAGE_PEERS),
 ];
 
 /// The web application of one process.
@@ -120,9 +117,8 @@ impl Application {
         let access = self.backend.check_access(false).await?;
         let mut allowed = Vec::new();
         if let Some(tenant) = tenant {
-            let in_tenant = TENANT_PERMISSIONS.map(|entry| (entry, GrantScope::Tenant(tenant)));
-            let in_cluster = CLUSTER_PERMISSIONS.map(|entry| (entry, GrantScope::Cluster));
-            for ((name, permission), scope) in in_tenant.into_iter().chain(in_cluster) {
+            let scope = GrantScope::Tenant(tenant);
+            for (name, permission) in TENANT_PERMISSIONS {
                 allowed.extend(grants_allow(&access.grants, permission, scope).then_some(name));
             }
         }

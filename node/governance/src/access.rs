@@ -8,7 +8,7 @@ use pacsvault_catalog::{
     tiering, trash,
 };
 use pacsvault_model::{
-    catalog::{audit::AccessEvent, command::GovernanceCommand, reports::JobKind},
+    catalog::{Command, audit::AccessEvent, command::GovernanceCommand, reports::JobKind},
     ids::{ObjectScope, Tenant},
     policy::access_keys::REDACTED_SECRET,
     wire::{parse_optional_text, parse_text, v1},
@@ -16,7 +16,7 @@ use pacsvault_model::{
 use pacsvault_ports::peer::Method;
 
 use crate::{
-    assessment,
+    assessment, config,
     context::{Authorized, RequestContext},
     emergency::EmergencyScope,
     error::{Error, denied},
@@ -144,7 +144,7 @@ pub async fn get_overview(
         requests.retain(|pending| {
             now.0 < pending.until_millis
                 && pacsvault_model::catalog::approval::request_tenant(pending)
-                    .map_or(can_read_policy, |owner| owner == tenant)
+                    .is_none_or(|owner| owner == tenant)
         });
         requests.retain(|pending| can_read_secrets || !has_secrets(pending));
         let holds = retention::holds_in(view, &tenant)?;
@@ -174,7 +174,12 @@ pub async fn get_overview(
             tier: Some(tiering::totals(view, Some(&tenant))?),
         })
     });
-    let response = response.await?;
+    let mut response = response.await?;
+    response.requests.retain(|pending| {
+        can_read_policy
+            || pacsvault_model::catalog::approval::request_tenant(pending).is_some()
+            || changes_only_visible_peers(context, pending)
+    });
     // Legal holds and approval requests identify studies. The rest of the response does not.
     if !response.holds.is_empty() || !response.requests.is_empty() {
         context
@@ -232,6 +237,22 @@ pub async fn grant_emergency_access(
         permit,
         v1::EmergencyAccessResponse { studies },
     ))
+}
+
+/// Returns whether the approval request concerns only peers that the requester may see.
+fn changes_only_visible_peers(context: &RequestContext<'_>, request: &v1::ApprovalRequest) -> bool {
+    let is_visible = |command: &Command| {
+        let Some(GovernanceCommand::ChangeConfig(change)) = command.governance() else {
+            return false;
+        };
+        config::tenants_of_peers(context.node, change).is_some_and(|tenants| {
+            tenants
+                .iter()
+                .all(|tenant| config::may_read(context, tenant))
+        })
+    };
+    pacsvault_model::catalog::approval::commands(request)
+        .is_ok_and(|commands| commands.iter().all(is_visible))
 }
 
 /// Returns whether the approval request would install a policy that contains access keys.

@@ -1,8 +1,13 @@
 //! Serves the cluster configuration, and passes it and the administrators' tasks to the gateways.
 
+use std::collections::BTreeSet;
+
+use pacsvault_authz::{GrantScope, Permission};
 use pacsvault_catalog::{config, gateways};
 use pacsvault_model::{
     catalog::gateways::GatewayName,
+    config::ConfigChange,
+    ids::Tenant,
     origin::Principal,
     wire::{
         InvalidField, parse_optional_text,
@@ -12,7 +17,7 @@ use pacsvault_model::{
 use pacsvault_ports::peer::{Method, Reply, Request};
 
 use crate::{
-    context::{Authorized, Permit, RequestContext},
+    context::{Authorized, RequestContext},
     error::Error,
     local::LocalNode,
 };
@@ -20,20 +25,43 @@ use crate::{
 /// The limit on the names in a task, which every heartbeat response repeats.
 const TASK_TEXT_BYTES_MAX: usize = 512;
 
-pub fn get_config(
+/// Returns the shared settings, and those of the tenants in which the requester may read them.
+pub async fn get_config(
     context: &RequestContext<'_>,
-    permit: Permit,
     request: v1::GetConfigRequest,
 ) -> Result<Authorized<v1::GetConfigResponse>, Error> {
+    // The history describes all tenants.
+    let scope = if request.history {
+        GrantScope::Cluster
+    } else {
+        GrantScope::Anywhere
+    };
+    let permit = context
+        .require_within(Method::GetConfig.permission(), scope, None)
+        .await?;
     let replica = context.node.replica()?;
+    let config = replica.config();
     let mut response = v1::GetConfigResponse {
-        configuration: Some(replica.config().stored.clone()),
+        configuration: Some(config.stored_for(|tenant| may_read(context, tenant))),
         history: Vec::new(),
     };
     if request.history {
         response.history = config::history(replica.view().as_ref())?;
     }
     Ok(Authorized::new(permit, response))
+}
+
+/// Returns whether the requester may see the peers and the settings of `tenant`.
+pub fn may_read(context: &RequestContext<'_>, tenant: &Tenant) -> bool {
+    context.is_allowed(Permission::READ_CONFIG, GrantScope::Tenant(tenant))
+}
+
+/// Returns the tenants whose peers `change` affects, or `None` if it can affect more than that.
+pub fn tenants_of_peers(node: &LocalNode, change: &ConfigChange) -> Option<BTreeSet<Tenant>> {
+    let replica = node.replica().ok()?;
+    replica
+        .config()
+        .tenants_of_peers(change, &*replica.layout()?)
 }
 
 pub async fn run_gateway_task(
@@ -47,11 +75,24 @@ pub async fn run_gateway_task(
     if task.kind() == GatewayTaskKind::Send {
         return Err(InvalidField::new("kind", "only a job can send a study").into());
     }
-    let permit = context
-        .require(Method::RunGatewayTask.permission(), None)
-        .await?;
     let node = context.node;
-    let results = node.tasks.poll(&task, node.parts.env.now().0)?;
+    let config = node.replica()?.config();
+    let scope = config
+        .peers
+        .get(&task.peer)
+        .map_or(GrantScope::Anywhere, |peer| {
+            GrantScope::Tenant(&peer.tenant)
+        });
+    let permit = context
+        .require_within(Method::RunGatewayTask.permission(), scope, None)
+        .await?;
+    let mut results = node.tasks.poll(&task, node.parts.env.now().0)?;
+    for result in &mut results {
+        result.activity.retain(|system| {
+            let peer = config.peers.get(&system.name);
+            peer.is_none_or(|peer| may_read(context, &peer.tenant))
+        });
+    }
     let view = node.view()?;
     let mut silent_gateways = Vec::new();
     for name in gateways::all(view.as_ref())?.into_keys() {

@@ -511,9 +511,9 @@ async fn dispatch(
         Request::GetAccessKey(request) => Box::pin(buckets::get_access_key(context, *request))
             .await?
             .into_reply(Reply::GetAccessKey),
-        Request::GetConfig(request) => {
-            config::get_config(context, guard_permit()?, *request)?.into_reply(Reply::GetConfig)
-        }
+        Request::GetConfig(request) => Box::pin(config::get_config(context, *request))
+            .await?
+            .into_reply(Reply::GetConfig),
         Request::RunGatewayTask(task) => Box::pin(config::run_gateway_task(context, *task))
             .await?
             .into_reply(Reply::RunGatewayTask),

@@ -244,6 +244,19 @@ fn collect_permissions(
                 Some(ObjectScope::containing(key)),
             ));
         }
+        Requirement::Peers(change) => {
+            let scopes = match crate::config::tenants_of_peers(context.node, change) {
+                Some(tenants) => {
+                    Vec::from_iter(tenants.iter().map(ObjectScope::for_tenant).map(Some))
+                }
+                None => vec![None],
+            };
+            required.extend(
+                scopes
+                    .into_iter()
+                    .map(|scope| (Permission::MANAGE_PEERS, scope)),
+            );
+        }
         Requirement::Commands(commands) => {
             catalog::approval::check(commands)
                 .map_err(|rejection| rejection_to_error(&rejection))?;

@@ -32,6 +32,8 @@ use crate::{error::Error, keyring};
 pub const NODES_SECRET: &str = "pacsvault-nodes";
 /// The Secret with the certificate `operator/pacsvault`.
 pub const OPERATOR_SECRET: &str = "pacsvault-operator";
+/// The Secret with the certificate `operator/evictor`, which only the eviction webhook mounts.
+pub const EVICTOR_SECRET: &str = "pacsvault-evictor";
 /// The entry of every Secret that contains the trusted CA certificates.
 pub const CA_ENTRY: &str = "ca.pem";
 /// The entry with the certificate of a client.
@@ -102,6 +104,7 @@ impl Options {
         if self.backup {
             add(format!("{NAME_PREFIX}-backup"), Holder::Backup);
         }
+        add(EVICTOR_SECRET.to_owned(), Holder::Evictor);
         add(OPERATOR_SECRET.to_owned(), Holder::Operator);
         secrets
     }
@@ -120,6 +123,7 @@ enum Holder {
     /// The gateways of one site, with the name in their certificate.
     Gateways(String),
     Backup,
+    Evictor,
     Operator,
 }
 
@@ -130,6 +134,7 @@ impl SecretSpec {
             Holder::StorageNodes | Holder::ObjectStoreNode | Holder::Witness => return None,
             Holder::Gateways(name) => (Role::Gateway, name.as_str()),
             Holder::Backup => (Role::Backup, NAME_PREFIX),
+            Holder::Evictor => (Role::Operator, "evictor"),
             Holder::Operator => (Role::Operator, NAME_PREFIX),
         };
         Some(CertificateRequest {
@@ -158,7 +163,7 @@ impl SecretSpec {
                 entries.push((OBJECT_STORE_KEY_ENTRY, key.to_text()));
             }
             _ if options.without_keys => {}
-            Holder::Witness | Holder::Operator => {}
+            Holder::Witness | Holder::Evictor | Holder::Operator => {}
             Holder::StorageNodes => {
                 entries.push((KEYRING_FILE, read_keyring()?));
                 entries.push((HOST_CA_FILE, read_file(dir, HOST_CA_FILE)?));

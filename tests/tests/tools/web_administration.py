@@ -327,9 +327,9 @@ def reader_is_offered_no_change(page):
 def daily_work():
     for grant in [
         "gateway/demo auditor",
-        "gateway/demo access-admin --all-tenants",
+        "gateway/demo peer-admin",
         "user/alice writer curator auditor",
-        "user/alice access-admin --all-tenants",
+        "user/alice peer-admin",
         "user/bob curator",
         "user/rita reader",
     ]:

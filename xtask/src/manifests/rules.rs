@@ -422,6 +422,7 @@ fn may_use_secret(workload: &str, secret: &str) -> bool {
         NODE => &["pacsvault-nodes"],
         GATEWAY => &[GATEWAY, "pacsvault-web"],
         BACKUP => &[BACKUP, "pacsvault-repository", "pacsvault-keyring"],
+        "pacsvault-eviction-webhook" => &["pacsvault-evictor", workload],
         _ => &["pacsvault-operator", workload],
     };
     prefixes.iter().any(|prefix| secret.starts_with(prefix))

@@ -177,6 +177,7 @@ fn describe_rule(command: &Command) -> String {
         }
         Requirement::Commit(_) => "Commit".to_owned(),
         Requirement::Delete(..) => "Delete".to_owned(),
+        Requirement::Peers(_) => "Peers".to_owned(),
         Requirement::Commands(_) => "Commands".to_owned(),
         Requirement::PendingRequest(_) => "PendingRequest".to_owned(),
         Requirement::Job(_) => "Job".to_owned(),

@@ -64,6 +64,11 @@ impl ConfigChange {
         let set = self.0.set.iter().map(|setting| &setting.key);
         set.chain(&self.0.unset).map(String::as_str)
     }
+
+    /// Returns whether the change concerns peers, and nothing else.
+    pub fn is_about_peers(&self) -> bool {
+        self.keys().next().is_some() && self.keys().all(|key| peer_name(key).is_some())
+    }
 }
 
 impl ClusterConfig {
@@ -193,6 +198,68 @@ impl ClusterConfig {
         lines
     }
 
+    /// Describes the differences that can stop a client that works now: each changed or removed
+    /// peer, and each other value that affects access and is replaced or removed.
+    pub fn disruptions(&self, new: &Self) -> BTreeSet<String> {
+        let [old_values, new_values] = [self, new].map(|config| {
+            let settings = config.stored.settings.iter();
+            BTreeSet::from_iter(settings.map(|setting| (&setting.key, &setting.value)))
+        });
+        let mut disruptions = BTreeSet::new();
+        for entry @ (key, _) in old_values.symmetric_difference(&new_values) {
+            disruptions.extend(match peer_name(key) {
+                Some(peer) if !self.peers.contains_key(peer) => None,
+                Some(peer) if new.peers.contains_key(peer) => Some(format!("change peer {peer}")),
+                Some(peer) => Some(format!("remove peer {peer}")),
+                None => (affects_access(key) && old_values.contains(entry))
+                    .then(|| format!("change {key}")),
+            });
+        }
+        disruptions
+    }
+
+    /// Returns the tenants to which the peers in `change` belong before and after it, or `None`
+    /// unless it is a valid change of peers only.
+    ///
+    /// A change that is based on a later version could affect other tenants, and also yields `None`.
+    pub fn tenants_of_peers(
+        &self,
+        change: &ConfigChange,
+        layout: &Layout,
+    ) -> Option<BTreeSet<Tenant>> {
+        let new = self.changed(change, layout).ok()?;
+        let mut tenants = BTreeSet::new();
+        for key in change.keys() {
+            let name = peer_name(key)?;
+            let records = [self, &new].map(|config| config.peers.get(name));
+            tenants.extend(
+                records
+                    .into_iter()
+                    .flatten()
+                    .map(|peer| peer.tenant.clone()),
+            );
+        }
+        (change.0.base_version <= self.stored.version && !tenants.is_empty()).then_some(tenants)
+    }
+
+    /// Returns the stored record without the peers and the settings of the tenants that fail
+    /// `is_visible`.
+    pub fn stored_for(&self, is_visible: impl Fn(&Tenant) -> bool) -> v1::Configuration {
+        let peers = self.peers.iter();
+        let peers = peers.map(|(name, peer)| (format!("peers.{name}"), &peer.tenant));
+        let tenants = self.tenants.keys();
+        let tenants = tenants.map(|tenant| (format!("tenants.{tenant}"), tenant));
+        let hidden = peers
+            .chain(tenants)
+            .filter(|(_, tenant)| !is_visible(tenant));
+        let hidden = BTreeSet::from_iter(hidden.map(|(table, _)| table));
+        let mut stored = self.stored.clone();
+        stored
+            .settings
+            .retain(|setting| !hidden.contains(split_key(&setting.key).0));
+        stored
+    }
+
     /// Sets one field, and returns the canonical form of its value.
     pub(super) fn assign(&mut self, key: &str, value: &Value) -> Parsed<String> {
         let invalid = |problem: String| InvalidField::new(key, problem);
@@ -279,6 +346,11 @@ impl TryFrom<v1::Configuration> for ClusterConfig {
 /// Splits a key into its table and the name of the setting. An AE title can contain periods.
 pub(super) fn split_key(key: &str) -> (&str, &str) {
     key.rsplit_once('.').unwrap_or(("", key))
+}
+
+/// Returns the AE title of the peer to which a setting belongs.
+pub(super) fn peer_name(key: &str) -> Option<&str> {
+    split_key(key).0.strip_prefix("peers.")
 }
 
 /// Returns whether a setting can change who reaches patient data, or to which patient it belongs.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
 
-use super::cluster::{ClusterConfig, ConfigChange, split_key};
+use super::cluster::{ClusterConfig, ConfigChange, peer_name};
 use crate::encoding::{InvalidField, Parsed, v1};
 
 /// An edited copy of a configuration. Each value is valid, but their combination may not be.
@@ -42,13 +42,13 @@ impl<'a> Draft<'a> {
 
     pub fn remove_peer(&mut self, ae_title: &str) {
         self.settings
-            .retain(|key, _| peer_of(key) != Some(ae_title));
+            .retain(|key, _| peer_name(key) != Some(ae_title));
     }
 
     /// Replaces everything with `backup`, except for the peers that it does not have.
     pub fn restore(&mut self, backup: &ClusterConfig) {
         self.settings
-            .retain(|key, _| peer_of(key).is_some_and(|peer| !backup.peers.contains_key(peer)));
+            .retain(|key, _| peer_name(key).is_some_and(|peer| !backup.peers.contains_key(peer)));
         self.settings.extend(by_key(&backup.stored.settings));
     }
 
@@ -60,7 +60,7 @@ impl<'a> Draft<'a> {
     /// Fails if a key is unknown or a value is invalid.
     pub fn apply(&mut self, document: &Value, manager: &str) -> Parsed<()> {
         let values = flatten(document)?;
-        let listed_peers: BTreeSet<&str> = values.keys().filter_map(|key| peer_of(key)).collect();
+        let listed_peers: BTreeSet<&str> = values.keys().filter_map(|key| peer_name(key)).collect();
         for setting in self
             .base
             .stored
@@ -68,7 +68,7 @@ impl<'a> Draft<'a> {
             .iter()
             .filter(|setting| setting.manager == manager)
         {
-            match peer_of(&setting.key) {
+            match peer_name(&setting.key) {
                 Some(peer) if !listed_peers.contains(peer) => self.remove_peer(peer),
                 _ => self.unset(&setting.key),
             }
@@ -119,10 +119,6 @@ fn by_key(settings: &[v1::Setting]) -> BTreeMap<String, v1::Setting> {
         .iter()
         .map(|setting| (setting.key.clone(), setting.clone()))
         .collect()
-}
-
-fn peer_of(key: &str) -> Option<&str> {
-    split_key(key).0.strip_prefix("peers.")
 }
 
 /// Returns the values of a document by key.

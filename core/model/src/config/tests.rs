@@ -166,3 +166,56 @@ fn reference_pages_list_every_setting() {
         "the page is out of date; run this test with PACSVAULT_UPDATE_DOCS=1"
     );
 }
+
+#[test]
+fn changes_of_existing_peers_and_access_settings_are_disruptive() {
+    let file = |ct: Value, issuer: &str| {
+        let mut document = json!({"tenants": {"main": {"issuer": issuer}}, "peers": {}});
+        if !ct.is_null() {
+            document["peers"]["CT1"] = ct;
+        }
+        document
+    };
+    let ct = json!({"address": "10.0.0.1:104"});
+    let base = apply(&ClusterConfig::default(), &file(ct.clone(), "A"), "file");
+    let restricted = json!({"address": "10.0.0.1:104", "require_tls": true});
+    let harmless = json!({"peers": {"MR1": ct}, "healing": {"down_after": "1m"}});
+    for (document, manager, expected) in [
+        (file(Value::Null, "A"), "file", "remove peer CT1"),
+        (file(restricted, "A"), "file", "change peer CT1"),
+        (file(ct.clone(), "B"), "file", "change tenants.main.issuer"),
+        (file(ct, "A"), "renamed", ""),
+        (harmless, "other", ""),
+    ] {
+        let disruptions = base.disruptions(&apply(&base, &document, manager));
+        assert_eq!(Vec::from_iter(disruptions).join(", "), expected);
+    }
+}
+
+#[test]
+fn change_of_a_peer_concerns_its_old_and_its_new_tenant() {
+    let peers = json!({"peers": {"CT1": {"address": "10.0.0.1:104", "tenant": "clinic"}}});
+    let base = apply(&ClusterConfig::default(), &peers, "");
+    let layout = cluster(&[1], 1);
+    for (key, value, expected) in [
+        ("peers.CT1.require_tls", Some("true"), Some("clinic")),
+        ("peers.CT1.tenant", Some("other"), Some("clinic other")),
+        ("peers.CT1.tenant", None, Some("clinic main")),
+        ("peers.MR1.address", Some("10.0.0.2:104"), Some("main")),
+        ("peers.CT1.profile", Some("unknown"), None),
+        ("dicom.default_allow", Some("retrieve"), None),
+    ] {
+        let mut draft = Draft::new(&base);
+        match value {
+            Some(value) => assert!(draft.set(key, &value.into()).is_ok()),
+            None => draft.unset(key),
+        }
+        let mut change = draft.into_change();
+        let tenants = base.tenants_of_peers(&change, &layout);
+        let names =
+            tenants.map(|all| Vec::from_iter(all.iter().map(ToString::to_string)).join(" "));
+        assert_eq!(names.as_deref(), expected, "{key}");
+        change.0.base_version += 1;
+        assert_eq!(base.tenants_of_peers(&change, &layout), None);
+    }
+}

@@ -337,7 +337,7 @@ declare_rpcs! {
         OkToStop = "/pacsvault.admin.v1.Admin/OkToStop" {
             request: StopRequest as v1::OkToStopRequest,
             reply: StopDecision as Converted<v1::OkToStopResponse>,
-            roles: RoleRule::ADMINISTER, permission: Permission::OPERATE, check: Cluster,
+            roles: RoleRule::ADMINISTER, permission: Permission::STOP_NODE, check: Cluster,
             effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,
         }
         /// Starts to scrub one or all of the node's volumes at full speed, and returns immediately.
@@ -381,14 +381,14 @@ declare_rpcs! {
         GetConfig = "/pacsvault.admin.v1.Governance/GetConfig" {
             request: Box<v1::GetConfigRequest> as Generated,
             reply: Box<v1::GetConfigResponse> as Generated,
-            roles: RoleRule::READ_GOVERNANCE, permission: Permission::READ_POLICY, check: Cluster,
+            roles: RoleRule::READ_GOVERNANCE, permission: Permission::READ_CONFIG, check: Handler,
             effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
         }
         /// Starts a task on gateways, or returns its progress.
         RunGatewayTask = "/pacsvault.admin.v1.Governance/RunGatewayTask" {
             request: Box<v1::GatewayTask> as Generated,
             reply: Box<v1::GatewayTaskStatus> as Generated,
-            roles: RoleRule::GATEWAY_TASKS, permission: Permission::READ_POLICY, check: Handler,
+            roles: RoleRule::GATEWAY_TASKS, permission: Permission::READ_CONFIG, check: Handler,
             effect: Mutating, policy: Latest, actor: Always, lane: Control,
         }
         /// Returns the status of backups, restore tests, offline media and the trash.

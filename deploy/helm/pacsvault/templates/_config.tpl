@@ -174,6 +174,9 @@ The chart therefore uses that setting only for Kubernetes 1.28 and 1.29, which d
   {{- if .Values.backup.enabled -}}
     {{- $grants = append $grants (dict "subject" "backup/pacsvault" "tenant" "*" "roles" (list "backup")) -}}
   {{- end -}}
+  {{- if .Values.evictionWebhook.enabled -}}
+    {{- $grants = append $grants (dict "subject" "operator/evictor" "tenant" "*" "roles" (list "evictor")) -}}
+  {{- end -}}
   {{- range .Values.cluster.grants -}}
     {{- $grants = append $grants (merge (deepCopy .) (dict "tenant" $.Values.gateway.defaultTenant)) -}}
   {{- end -}}

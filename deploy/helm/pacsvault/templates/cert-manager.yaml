@@ -5,6 +5,9 @@
 {{- range $site := (include "pacsvault.topology" . | fromJson).gatewaySites }}
   {{- $_ := set $identities (print "pacsvault-gateway-" $site.name) (print "gateway/pacsvault-" $site.name) }}
 {{- end }}
+{{- if .Values.evictionWebhook.enabled }}
+  {{- $_ := set $identities "pacsvault-evictor" "operator/evictor" }}
+{{- end }}
 {{- if .Values.backup.enabled }}
   {{- $_ := set $identities "pacsvault-backup" "backup/pacsvault" }}
 {{- end }}

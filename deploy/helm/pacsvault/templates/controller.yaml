@@ -153,6 +153,7 @@ rules:
       - pacsvault-nodes-{{ .name }}
       {{- end }}
       {{- end }}
+      - pacsvault-evictor
       - pacsvault-operator
       {{- if .Values.backup.enabled }}
       - pacsvault-backup

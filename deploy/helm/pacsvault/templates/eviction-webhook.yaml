@@ -54,7 +54,7 @@ spec:
             - {name: webhook, mountPath: /webhook, readOnly: true}
             {{- include "pacsvault.items" (list $webhook.extraVolumeMounts 12) }}
       volumes:
-        {{- include "pacsvault.clientVolume" (dict "root" . "secret" "pacsvault-operator") | nindent 8 }}
+        {{- include "pacsvault.clientVolume" (dict "root" . "secret" "pacsvault-evictor") | nindent 8 }}
         - name: webhook
           secret: {secretName: pacsvault-eviction-webhook, defaultMode: 288}  # 0440
         {{- include "pacsvault.items" (list $webhook.extraVolumes 8) }}

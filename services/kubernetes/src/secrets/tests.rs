@@ -64,6 +64,7 @@ async fn assert_consistent(api: &FakeApi) -> Result<(), Error> {
     );
     for (name, identity) in [
         (OPERATOR_SECRET, "pacsvault"),
+        ("pacsvault-evictor", "evictor"),
         (GATEWAY_SECRET, "pacsvault-a"),
     ] {
         let entries = load(api, name).await.entries;

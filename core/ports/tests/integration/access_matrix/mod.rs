@@ -133,15 +133,19 @@ impl Credential {
         if suffices(&[]) {
             return "yes".to_owned();
         }
-        let mut sets: Vec<String> = ROLES
-            .into_iter()
+        // No valid policy makes a gateway an access administrator.
+        let is_gateway = self.acts_for.is_none() && self.certificate.starts_with("gateway/");
+        let mut roles = ROLES.to_vec();
+        roles.retain(|role| !is_gateway || *role != "access-admin");
+        let mut sets: Vec<String> = roles
+            .iter()
             .filter(|role| suffices(&[role]))
             .map(|role| abbreviate(role).to_owned())
             .collect();
-        if sets.len() == ROLES.len() {
+        if sets.len() == roles.len() {
             return "any".to_owned();
         }
-        let insufficient: Vec<&str> = ROLES
+        let insufficient: Vec<&str> = roles
             .into_iter()
             .filter(|role| !suffices(&[role]))
             .collect();
@@ -173,6 +177,8 @@ fn abbreviate(role: &str) -> &'static str {
         "auditor" => "A",
         "operator" => "O",
         "access-admin" => "X",
+        "peer-admin" => "P",
+        "evictor" => "V",
         "emergency" => "E",
         "backup" => "B",
         _ => panic!("add an abbreviation for the role {role}"),
@@ -294,6 +300,7 @@ fn has_permissions(policy: &Policy, requester: &Requester, command: &Command) ->
             Some(ObjectScope::containing(&commit.key)),
         ),
         Requirement::Delete(key, _) => has(Permission::DELETE, Some(ObjectScope::containing(key))),
+        Requirement::Peers(_) => has(Permission::MANAGE_PEERS, None),
         Requirement::Commands(commands) => commands
             .iter()
             .all(|command| has_permissions(policy, requester, command)),
