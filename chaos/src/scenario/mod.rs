@@ -535,6 +535,7 @@ fn draw_healing_config(rng: &mut SimRng, sites: usize) -> HealingConfig {
         up_after: Duration::from_millis(rng.range(100, 800)),
         repair_after: down_after + Duration::from_millis(rng.range(0, 1_500)),
         repair_rate: Size(0),
+        maintenance: Vec::new(),
         repair_concurrency: rng.index(8) + 1,
         scrub_interval: Duration::from_secs(60),
         reconcile_interval: Duration::from_millis(rng.range(1_000, 5_000)),

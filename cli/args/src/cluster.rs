@@ -3,6 +3,7 @@
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
+use pacsvault_model::config::MaintenanceTarget;
 
 use crate::{
     examples::examples,
@@ -50,6 +51,18 @@ pub enum Cluster {
         ),
     ]))]
     WhatIf(WhatIf),
+    /// Announce that hosts or sites will be out of service for a limited time
+    ///
+    /// Until the time has passed, the cluster does not rebuild the shards of these nodes elsewhere,
+    /// and `pacsvault health` reports their absence and the lower redundancy as expected. Data that
+    /// one more failure would destroy is still repaired, and any other problem is still reported.
+    /// The command stops nothing. Without a target, it lists what is in maintenance.
+    #[command(after_help = examples(&[
+        ("Reboot a gateway", "pacsvault cluster maintenance gateway/east-gw --for 15m"),
+        ("Switch off a site for the night", "pacsvault cluster maintenance site/east --for 12h"),
+        ("Finish early", "pacsvault cluster maintenance site/east --end"),
+    ]))]
+    Maintenance(Maintenance),
     /// Confirm that a jump of the nodes' clocks is correct
     ///
     /// Cluster time does not follow the clocks if they jump ahead by more than 30 days, or if the
@@ -69,7 +82,8 @@ pub enum Cluster {
     /// The validating webhook applies the check of `pacsvault node ok-to-stop` to each eviction. If
     /// the node cannot be stopped yet, or if the cluster does not respond, the webhook responds
     /// with HTTP 429 and `kubectl drain` retries. Evictions of other pods and dry runs are allowed.
-    /// Pod names must match node names, and the command requires an operator certificate.
+    /// Pod names must match node names, and the command requires an operator certificate with the
+    /// `evictor` role in all tenants.
     #[command(after_help = examples(&[
         (
             "Serve the webhook on port 8443",
@@ -77,6 +91,19 @@ pub enum Cluster {
         ),
     ]))]
     EvictionWebhook(EvictionWebhook),
+}
+
+#[derive(Debug, Args)]
+pub struct Maintenance {
+    /// `site/NAME`, `node/NAME` or `gateway/NAME`. A site includes its gateways
+    #[arg(value_name = "TARGET")]
+    pub targets: Vec<MaintenanceTarget>,
+    /// Duration from now, at most 24h
+    #[arg(long = "for", value_name = "DURATION", default_value = "1h", requires = "targets", value_parser = parse_bounded_duration)]
+    pub duration: Duration,
+    /// End the maintenance of the targets now
+    #[arg(long, requires = "targets", conflicts_with = "duration")]
+    pub end: bool,
 }
 
 /// The commands that change the members or the leader of the Raft group.

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use pacsvault_model::{
+    config::MaintenanceWindow,
     ids::NodeId,
     layout::{Layout, Node, NodeState},
     wire::v1,
@@ -19,6 +20,8 @@ pub struct ClusterEvidence {
     pub nodes: BTreeMap<NodeId, Result<NodeEvidence, RequestError>>,
     /// The observations of the gateways that have sent a recent heartbeat.
     pub gateways: Vec<v1::ProcessEvidence>,
+    /// The maintenance windows that are open.
+    pub maintenance: Vec<MaintenanceWindow>,
 }
 
 /// The observations of one node.
@@ -79,6 +82,17 @@ impl ClusterEvidence {
 
     pub(crate) fn responders(&self) -> impl Iterator<Item = &NodeEvidence> {
         self.nodes.values().flatten()
+    }
+
+    pub(crate) fn is_in_maintenance(&self, node: &Node) -> bool {
+        let mut windows = self.maintenance.iter();
+        windows.any(|window| window.target.covers_node(node))
+    }
+
+    /// Returns whether `site` has nodes, all of which are in maintenance.
+    pub(crate) fn is_site_in_maintenance(&self, site: &str) -> bool {
+        let nodes = || self.members().filter(|node| node.site.as_str() == site);
+        nodes().next().is_some() && nodes().all(|node| self.is_in_maintenance(node))
     }
 
     /// Returns the nodes that are in service according to the layout, but supplied no evidence.

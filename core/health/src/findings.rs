@@ -36,10 +36,34 @@ impl Findings {
         self.add(HealthStatus::Critical, text);
     }
 
+    /// Adds a finding that does not fail the check if `is_expected` during a maintenance window.
+    pub fn add_unless_expected(
+        &mut self,
+        is_expected: bool,
+        status: HealthStatus,
+        text: impl AsRef<str>,
+    ) {
+        if is_expected {
+            let text = format!("expected during maintenance: {}", text.as_ref());
+            self.add(HealthStatus::Ok, text);
+        } else {
+            self.add(status, text);
+        }
+    }
+
+    /// Marks the failed findings so far as expected, unless they are more severe than `limit`.
+    pub fn expect_up_to(&mut self, limit: HealthStatus) {
+        for (status, text) in std::mem::take(&mut self.0) {
+            let is_expected = status != HealthStatus::Ok && status <= limit;
+            self.add_unless_expected(is_expected, status, text);
+        }
+    }
+
     /// Makes the result unknown unless every node that is in service has supplied evidence.
     pub fn require_nodes(&mut self, evidence: &ClusterEvidence) {
         let names: Vec<&str> = evidence
             .silent_nodes()
+            .filter(|node| !evidence.is_in_maintenance(node))
             .map(|node| node.name.as_str())
             .collect();
         if !names.is_empty() {

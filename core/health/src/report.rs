@@ -2,7 +2,10 @@
 
 use std::cmp::Reverse;
 
-use pacsvault_model::wire::v1::{self, HealthStatus};
+use pacsvault_model::{
+    ids::Date,
+    wire::v1::{self, HealthStatus},
+};
 use pacsvault_ports::peer::RequestError;
 
 use crate::{
@@ -24,6 +27,12 @@ pub fn evaluate(evidence: &ClusterEvidence) -> v1::HealthReport {
     let mut report = v1::HealthReport {
         evaluated_by: evidence.evaluated_by.clone(),
         sites: sites::serving_sites(evidence),
+        maintenance: Vec::from_iter(
+            evidence
+                .maintenance
+                .iter()
+                .map(|window| format!("{} until {}", window.target, Date(window.until))),
+        ),
         ..v1::HealthReport::default()
     };
     for &check in Check::ALL {
@@ -85,8 +94,16 @@ fn run_check(
         Check::DataAvailability => data::availability(evidence, findings),
         Check::SiteRedundancy => {
             report.survives_site_loss = site_loss::site_redundancy(evidence, findings);
+            if nodes::expects_lower_redundancy(evidence) {
+                findings.expect_up_to(HealthStatus::Critical);
+            }
         }
-        Check::DurabilityTarget => data::durability_target(evidence, findings),
+        Check::DurabilityTarget => {
+            data::durability_target(evidence, findings);
+            if nodes::expects_lower_redundancy(evidence) {
+                findings.expect_up_to(HealthStatus::Warning);
+            }
+        }
         Check::Repair => data::repair(evidence, findings),
         Check::SiteWrites => sites::writes(evidence, findings, &mut report.sites),
         Check::SiteReads => sites::reads(evidence, findings, &mut report.sites),

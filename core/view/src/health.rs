@@ -54,6 +54,7 @@ pub fn json(report: &HealthReport) -> Value {
     json!({
         "status": status_name(report.status()),
         "evaluated_by": non_empty(&report.evaluated_by),
+        "maintenance": report.maintenance,
         "survives_site_loss": report.survives_site_loss,
         "sites": Value::from_iter(report.sites.iter().map(site_json)),
         "checks": Value::from_iter(report.checks.iter().map(check_json)),

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use pacsvault_model::config::HealingConfig;
 use pacsvault_model::{
     health::VolumeSpace,
-    ids::{NodeId, VolumeId},
+    ids::{NodeId, VolumeId, WallMillis},
     layout::Layout,
 };
 
@@ -17,6 +17,8 @@ pub struct PlannerInput<'a> {
     /// initially lists all nodes.
     pub heartbeat_ages: &'a BTreeMap<NodeId, Duration>,
     pub config: &'a HealingConfig,
+    /// The time with which the maintenance windows are compared.
+    pub now: WallMillis,
     /// The most recently reported space usage of each volume. Repair assumes that a volume without
     /// an entry has free space.
     pub spaces: &'a BTreeMap<VolumeId, VolumeSpace>,

@@ -123,6 +123,7 @@ impl ClusterModel {
             layout: &self.layout,
             heartbeat_ages: &self.heartbeat_ages,
             config: &self.config,
+            now: WallMillis(0),
             spaces: &self.spaces,
         }
     }

@@ -234,9 +234,7 @@ impl<'a> ShardClassifier<'a> {
             }
             // An operator who drains a down node does not expect it to return.
             (NodeState::Down, _) if draining => return ShardState::PresumedLost,
-            (NodeState::Down, _)
-                if self.heartbeat_age(node.id) >= self.input.config.repair_after =>
-            {
+            (NodeState::Down, _) if self.time_until_repair(node).is_zero() => {
                 return ShardState::Overdue;
             }
             (NodeState::Down, _) => return ShardState::Awaited(Outage::Node(node.id)),
@@ -280,6 +278,21 @@ impl<'a> ShardClassifier<'a> {
             .get(&node)
             .copied()
             .unwrap_or_default()
+    }
+
+    /// Returns how much longer repair waits for a node that is down.
+    fn time_until_repair(&self, node: &Node) -> Duration {
+        let config = self.input.config;
+        let windows = config.maintenance.iter();
+        windows
+            .filter(|window| window.target.covers_node(node))
+            .filter_map(|window| window.remaining(self.input.now))
+            .fold(
+                config
+                    .repair_after
+                    .saturating_sub(self.heartbeat_age(node.id)),
+                Ord::max,
+            )
     }
 
     /// Returns whether a suspect node should count as failed for urgent repair. A node does not
@@ -462,11 +475,10 @@ impl<'a> ShardClassifier<'a> {
                     })
                     .max()
             }
-            Deferral::NodeDown(node) => Some(
-                config
-                    .repair_after
-                    .saturating_sub(self.heartbeat_age(*node)),
-            ),
+            Deferral::NodeDown(id) => layout
+                .nodes
+                .get(id)
+                .map(|node| self.time_until_repair(node)),
             Deferral::Unreadable(_)
             | Deferral::NodeSuspect(_)
             | Deferral::DependsOnFenced

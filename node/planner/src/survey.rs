@@ -12,8 +12,8 @@
 //! # Timing
 //!
 //! Shards that are corrupt or permanently lost are repaired immediately. Shards on a node that is
-//! down are repaired after `repair_after`, or immediately if the next node failure would destroy
-//! their stripe. Shards in a site that is entirely unavailable are repaired only after its nodes
+//! down are repaired after `repair_after` and after its maintenance window, or immediately if the
+//! next node failure would destroy their stripe. Shards in a site that is entirely unavailable are repaired only after its nodes
 //! are declared lost or its volumes are fenced. If a stripe is unreadable, repair
 //! does not wait when the available volumes that previously stored its shards (its former volumes)
 //! may still have enough old copies. A node that has been suspect for `urgent_repair_after` while

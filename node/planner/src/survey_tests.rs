@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use pacsvault_model::config::HealingConfig;
+use pacsvault_model::config::{HealingConfig, MaintenanceTarget, MaintenanceWindow};
 use pacsvault_model::{
     health::VolumeSpace,
     ids::{ShardIndex, SiteName, WallMillis},
@@ -45,6 +45,7 @@ impl Fixture {
             layout: &self.layout,
             heartbeat_ages: &self.heartbeat_ages,
             config: &self.config,
+            now: WallMillis(0),
             spaces: &self.spaces,
         }
     }
@@ -544,6 +545,15 @@ fn repair_waits_for_a_down_node_unless_urgent() {
     assert!(
         matches!(plan_stripe(&state, &fixture.input()), StripePlan::Task(task) if task.moves.len() == 1)
     );
+    let target = MaintenanceTarget::Node(fixture.layout.nodes[&NodeId(shard_node)].name.clone());
+    for (hours_left, waits) in [(0, false), (25, false), (2, true)] {
+        fixture.config.maintenance = vec![MaintenanceWindow {
+            target: target.clone(),
+            until: WallMillis(hours_left * 3_600_000),
+        }];
+        let plan = plan_stripe(&state, &fixture.input());
+        assert_eq!(matches!(plan, StripePlan::Wait(_)), waits, "{hours_left}");
+    }
     fixture.set_node(shard_node, NodeState::Down, 60);
     let second_node = fixture
         .layout

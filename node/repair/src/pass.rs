@@ -72,6 +72,7 @@ pub struct SurveyInputs {
     pub spaces: BTreeMap<VolumeId, VolumeSpace>,
     pub config: HealingConfig,
     pub catalog_time: WallMillis,
+    pub wall_time: WallMillis,
 }
 
 impl SurveyInputs {
@@ -81,6 +82,7 @@ impl SurveyInputs {
             layout: &self.layout,
             heartbeat_ages: &self.heartbeat_ages,
             config: &self.config,
+            now: self.wall_time,
             spaces: &self.spaces,
         }
     }

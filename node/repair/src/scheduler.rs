@@ -215,6 +215,7 @@ impl Scheduler {
             spaces: leader.liveness.spaces().unwrap_or_default(),
             config: self.replica.config().healing.clone(),
             catalog_time: self.replica.catalog_time(),
+            wall_time: self.env.wall(),
         });
         let Some(inputs) = inputs else { return Ok(()) };
         let view = self.replica.view();

@@ -95,3 +95,22 @@ cli("gateway peer remove CT1")
 assert [store(association, "1.2") for association in associations] == [None, None]
 assert len(cli("cluster config history --json").splitlines()) == 3
 assert len(cli("security audit show --action set-config --json").splitlines()) == 3
+
+# An outdated file changes nothing without a confirmation.
+Path("cluster.toml").write_text('tenants.main.issuer = "NORTH"')
+assert "would remove peer VIEWER" in cli("cluster config apply cluster.toml", 2)
+
+assert "no node/typo" in cli("cluster maintenance node/typo", 2)
+cli("cluster maintenance gateway/demo --for 10m")
+wait_until("health shows the window", lambda: "in maintenance: gateway/demo until" in cli("health", None))
+assert not cli("cluster maintenance gateway/demo --end")
+
+# The administrator of one tenant's peers can neither see nor change anything else.
+assert "a gateway cannot have access-admin" in cli("access grant gateway/demo access-admin --all-tenants", 2)
+cli("access grant operator/other access-admin --all-tenants --unattended")
+cli("access grant operator/admin peer-admin --tenant clinic --unattended")
+assert "Applied" in cli("access revoke operator/* access-admin operator auditor --all-tenants", None)
+cli("cluster config set peers.MR1.address=127.0.0.1:104 peers.MR1.tenant=clinic")
+assert "VIEWER" not in cli("cluster config get") + cli("gateway peer list")
+for change in ["peers.MR1.tenant=main", "peers.VIEWER.tenant=clinic peers.VIEWER.address=127.0.0.1:1", "dicom.default_allow=query"]:
+    assert "PV-PERMISSION-DENIED" in cli(f"cluster config set {change}", 1)

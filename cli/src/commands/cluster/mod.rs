@@ -3,6 +3,7 @@
 
 mod create;
 mod eviction_webhook;
+mod maintenance;
 mod membership;
 mod plan;
 mod what_if;
@@ -21,6 +22,7 @@ pub async fn run(context: &Context, command: Cluster) -> Result<(), Failure> {
     match command {
         Cluster::Membership(command) => membership::run(context, command).await,
         Cluster::Create(args) => create::run(context, args).await,
+        Cluster::Maintenance(args) => maintenance::run(context, args).await,
         Cluster::Plan(args) => plan::run(context, args).await,
         Cluster::ConfirmTime { yes } => confirm_time(context, yes).await,
         Cluster::WhatIf(args) => what_if::run(context, args).await,

@@ -65,13 +65,18 @@ pub fn ensure_ok(report: &HealthReport) -> Result<(), Failure> {
 /// Summarizes the report in one line, such as `WARNING: links, clocks`.
 pub fn headline(report: &HealthReport) -> String {
     let status = status_label(report.status());
-    if report.status() == HealthStatus::Ok {
-        return format!("{status}: all {} checks pass", report.checks.len());
+    let mut text = if report.status() == HealthStatus::Ok {
+        format!("{status}: all {} checks pass", report.checks.len())
+    } else {
+        format!(
+            "{status}: {}",
+            check_names(&Problems::from_report(report).primary)
+        )
+    };
+    if !report.maintenance.is_empty() {
+        text += &format!(" (in maintenance: {})", report.maintenance.join(", "));
     }
-    format!(
-        "{status}: {}",
-        check_names(&Problems::from_report(report).primary)
-    )
+    text
 }
 
 pub fn check_names(checks: &[&HealthCheck]) -> String {

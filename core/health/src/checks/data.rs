@@ -2,7 +2,7 @@
 
 use pacsvault_model::{text::size_text, wire::v1};
 
-use super::{capacity::new_writes, requests::is_significant};
+use super::{capacity::new_writes, nodes::expects_lower_redundancy, requests::is_significant};
 use crate::{ClusterEvidence, findings::Findings};
 
 /// Returns the size of `amount` as text, or `None` if it contains no stripe.
@@ -64,6 +64,10 @@ pub(crate) fn repair(evidence: &ClusterEvidence, findings: &mut Findings) {
         findings.warning(&data.repair_failure);
     }
     for reason in &data.blocked_reasons {
-        findings.warning(format!("repair is waiting: {reason}"));
+        findings.add_unless_expected(
+            expects_lower_redundancy(evidence),
+            v1::HealthStatus::Warning,
+            format!("repair is waiting: {reason}"),
+        );
     }
 }

@@ -29,6 +29,11 @@ impl<'a> Gateway<'a> {
         (age_millis <= HEARTBEAT_AGE_MAX_MILLIS).then_some(heartbeat)
     }
 
+    pub fn is_in_maintenance(&self, evidence: &ClusterEvidence) -> bool {
+        let mut windows = evidence.maintenance.iter();
+        windows.any(|window| window.target.covers_gateway(self.name, self.site))
+    }
+
     fn is_fully_working(&self) -> bool {
         self.recent_heartbeat()
             .is_some_and(|heartbeat| heartbeat.can_store && heartbeat.can_read)
@@ -147,7 +152,8 @@ pub(crate) fn gateways(
             } else {
                 HealthStatus::Critical
             };
-            findings.add(status, format!("gateway {} {problem}", gateway.name));
+            let text = format!("gateway {} {problem}", gateway.name);
+            findings.add_unless_expected(gateway.is_in_maintenance(evidence), status, text);
             result.set_status(status);
             result.problem = problem;
         } else if let Some(warning) = gateway.recent_heartbeat().and_then(first_warning) {

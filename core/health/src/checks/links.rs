@@ -43,7 +43,17 @@ pub(crate) fn links(evidence: &ClusterEvidence, findings: &mut Findings) -> Vec<
     for ((from, to), link) in links {
         let is_between_sites = from != to && !from.is_empty() && !to.is_empty();
         if is_between_sites {
-            results.push(summarize(from, to, &link, findings));
+            let result = summarize(from, to, &link);
+            if result.status() != HealthStatus::Ok {
+                findings.add_unless_expected(
+                    [from, to]
+                        .iter()
+                        .any(|site| evidence.is_site_in_maintenance(site)),
+                    result.status(),
+                    format!("link from site {from} to site {to}: {}", result.problem),
+                );
+            }
+            results.push(result);
         } else {
             link.problems
                 .iter()
@@ -53,7 +63,7 @@ pub(crate) fn links(evidence: &ClusterEvidence, findings: &mut Findings) -> Vec<
     results
 }
 
-fn summarize(from: &str, to: &str, link: &Link, findings: &mut Findings) -> v1::LinkHealth {
+fn summarize(from: &str, to: &str, link: &Link) -> v1::LinkHealth {
     let best = link.throughputs_bytes_per_s.iter().copied().max();
     let worst_impaired = link.impaired_throughputs.iter().copied().min();
     let throughput_bytes_per_s = worst_impaired.unwrap_or(best);
@@ -67,12 +77,6 @@ fn summarize(from: &str, to: &str, link: &Link, findings: &mut Findings) -> v1::
     } else {
         (HealthStatus::Ok, String::new())
     };
-    if status != HealthStatus::Ok {
-        findings.add(
-            status,
-            format!("link from site {from} to site {to}: {problem}"),
-        );
-    }
     v1::LinkHealth {
         from_site: from.to_owned(),
         to_site: to.to_owned(),
@@ -94,6 +98,7 @@ fn add_pings<'a>(evidence: &'a ClusterEvidence, process: Process<'a>, links: &mu
         link.round_trips_micros.extend(ping.round_trip_micros);
         // A node that no process can reach is reported by the `nodes` check.
         if !ping.error_code.is_empty()
+            && !evidence.is_in_maintenance(node)
             && (evidence.response_of(node.id).is_some() || responds_to_pings(evidence, &ping.node))
         {
             link.problems.push(format!(
@@ -134,7 +139,7 @@ fn add_transfers<'a>(evidence: &'a ClusterEvidence, process: Process<'a>, links:
             let link = links.entry(sites).or_default();
             link.throughputs_bytes_per_s
                 .extend(result.throughput_bytes_per_s);
-            if !result.impaired {
+            if !result.impaired || evidence.is_in_maintenance(node) {
                 continue;
             }
             link.impaired_throughputs

@@ -1,36 +1,66 @@
 //! The checks of nodes and their volumes.
 
-use pacsvault_model::layout::{NodeState, Volume, VolumeState};
+use pacsvault_model::{
+    layout::{Node, NodeState, Volume, VolumeState},
+    wire::v1::HealthStatus,
+};
 
 use crate::{ClusterEvidence, findings::Findings};
 
 pub(crate) fn nodes(evidence: &ClusterEvidence, findings: &mut Findings) {
     for node in evidence.members() {
-        let subject = format!("node {} in site {}", node.name, node.site);
-        match evidence.nodes.get(&node.id) {
-            None => findings.unknown(format!("there is no evidence from {subject}")),
-            Some(Err(error)) => findings.warning(format!(
-                "{subject} does not respond to node {} [{}]: {error}",
-                evidence.evaluated_by, error.code
-            )),
-            Some(Ok(_)) if node.state == NodeState::Up => {}
-            Some(Ok(_)) => findings.warning(format!(
-                "{subject} responds, but is out of service because the leader has not received its \
-                 heartbeats regularly"
-            )),
+        if let Some((status, text)) = node_problem(evidence, node) {
+            findings.add_unless_expected(evidence.is_in_maintenance(node), status, text);
         }
     }
 }
 
+fn node_problem(evidence: &ClusterEvidence, node: &Node) -> Option<(HealthStatus, String)> {
+    let subject = format!("node {} in site {}", node.name, node.site);
+    let Some(response) = evidence.nodes.get(&node.id) else {
+        return Some((
+            HealthStatus::Unknown,
+            format!("there is no evidence from {subject}"),
+        ));
+    };
+    let text = match response {
+        Err(error) => format!(
+            "{subject} does not respond to node {} [{}]: {error}",
+            evidence.evaluated_by, error.code
+        ),
+        Ok(_) if node.state == NodeState::Up => return None,
+        Ok(_) => format!(
+            "{subject} responds, but is out of service because the leader has not received its \
+             heartbeats regularly"
+        ),
+    };
+    Some((HealthStatus::Warning, text))
+}
+
+/// Returns whether maintenance explains a lack of redundancy: a node is in maintenance, and no other
+/// node and no volume has failed. This includes the repair that follows the return of the node.
+pub(crate) fn expects_lower_redundancy(evidence: &ClusterEvidence) -> bool {
+    let (planned, others): (Vec<&Node>, Vec<&Node>) = evidence
+        .members()
+        .partition(|node| evidence.is_in_maintenance(node));
+    !planned.is_empty()
+        && others
+            .iter()
+            .all(|node| node_problem(evidence, node).is_none())
+        && volume_problems(evidence).next().is_none()
+}
+
 pub(crate) fn volumes(evidence: &ClusterEvidence, findings: &mut Findings) {
     findings.require_nodes(evidence);
+    volume_problems(evidence).for_each(|problem| findings.warning(problem));
+}
+
+fn volume_problems(evidence: &ClusterEvidence) -> impl Iterator<Item = String> {
     // A fenced volume has a warning while its disk is attached, and needs no action afterward.
     let volumes = evidence.layout.volumes.values();
-    for volume in volumes.filter(|volume| volume.state != VolumeState::Fenced) {
-        if let Some(problem) = volume_problem(evidence, volume) {
-            findings.warning(problem);
-        }
-    }
+    volumes
+        .filter(|volume| volume.state != VolumeState::Fenced)
+        .filter_map(|volume| volume_problem(evidence, volume))
 }
 
 /// Describes why `volume` is out of service although its node responds.

@@ -11,7 +11,9 @@ use pacsvault_model::{
 };
 
 use super::{
-    consensus::quorum_problem, data::describe_amount, gateways::known_gateways,
+    consensus::quorum_problem,
+    data::describe_amount,
+    gateways::{Gateway, known_gateways},
     requests::OUTAGE_FAILURES_MIN,
 };
 use crate::{ClusterEvidence, evidence::Process, findings::Findings};
@@ -92,19 +94,41 @@ impl Capability {
         findings: &mut Findings,
     ) -> Option<bool> {
         let verb = self.verb;
-        match self.check_site(evidence, site) {
-            Ok(()) => Some(true),
-            Err(Obstacle::NoEvidence(reason)) => {
-                findings.unknown(format!(
-                    "it is unknown whether site {site} can {verb}: {reason}"
-                ));
-                None
-            }
-            Err(Obstacle::Failure(reason)) => {
-                findings.critical(format!("site {site} cannot {verb}: {reason}"));
-                Some(false)
-            }
+        let (result, status, text) = match self.check_site(evidence, site) {
+            Ok(()) => return Some(true),
+            Err(Obstacle::NoEvidence(reason)) => (
+                None,
+                v1::HealthStatus::Unknown,
+                format!("it is unknown whether site {site} can {verb}: {reason}"),
+            ),
+            Err(Obstacle::Failure(reason)) => (
+                Some(false),
+                v1::HealthStatus::Critical,
+                format!("site {site} cannot {verb}: {reason}"),
+            ),
+        };
+        findings.add_unless_expected(self.is_closed_for_maintenance(evidence, site), status, text);
+        result
+    }
+
+    /// Returns whether all hosts through which the clients of `site` enter are in maintenance. A
+    /// site whose other hosts cannot serve because of maintenance elsewhere is not expected to fail.
+    fn is_closed_for_maintenance(&self, evidence: &ClusterEvidence, site: &str) -> bool {
+        let (local, remote): (Vec<_>, Vec<_>) = known_gateways(evidence)
+            .into_iter()
+            .partition(|gateway| gateway.site == site);
+        let are_planned = |gateways: &[Gateway<'_>]| {
+            gateways
+                .iter()
+                .all(|gateway| gateway.is_in_maintenance(evidence))
+        };
+        if !local.is_empty() {
+            return are_planned(&local);
         }
+        if self.are_all_gateways_unready(evidence) {
+            return are_planned(&remote);
+        }
+        evidence.is_site_in_maintenance(site)
     }
 
     /// Returns the gateways of `site` that are ready, or its nodes if it has no gateway.

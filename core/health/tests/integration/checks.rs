@@ -6,7 +6,8 @@ use pacsvault_health::{
     Check, ClusterEvidence, NodeEvidence, evaluate, recent_gateway_evidence, unreachable_report,
 };
 use pacsvault_model::{
-    ids::{Digest, LogIndex, NodeId, Term},
+    config::MaintenanceWindow,
+    ids::{Digest, LogIndex, NodeId, Term, WallMillis},
     layout::{Layout, Node, NodeState, VolumeState, testing},
     wire::v1::{self, HealthStatus},
 };
@@ -42,6 +43,7 @@ impl Fixture {
             layout: Arc::new(layout),
             nodes,
             gateways: Vec::new(),
+            maintenance: Vec::new(),
         })
     }
 
@@ -242,6 +244,44 @@ fn every_check_can_fail() {
         assert!(result.status() >= HealthStatus::Warning, "{result:?}");
         assert_eq!(result.next_step, check.spec().next_step);
         assert!(fixture.report().status() >= result.status());
+    }
+}
+
+#[test]
+fn maintenance_silences_only_the_expected_findings() {
+    use HealthStatus::{Critical, Ok, Warning};
+
+    // The target, the nodes that are down, whether the gateway of site-2 is down, and the status.
+    let cases: [(&str, &[u64], bool, HealthStatus); 7] = [
+        ("gateway/dicom", &[], true, Ok),
+        ("node/node-5", &[5], false, Ok),
+        ("site/site-2", &[4, 5], true, Ok),
+        ("node/node-5", &[5], true, Critical),
+        ("node/node-5", &[3], false, Warning),
+        ("gateway/dicom", &[5], true, Warning),
+        ("site/site-2", &[3, 4, 5], true, Critical),
+    ];
+    for (target, down, is_gateway_down, expected) in cases {
+        let mut fixture = Fixture::healthy();
+        fixture.0.maintenance.push(MaintenanceWindow {
+            target: target.parse().expect("a valid target"),
+            until: WallMillis(1),
+        });
+        if is_gateway_down {
+            fixture.register_gateway();
+        }
+        for &node in down {
+            fixture.member(node).state = NodeState::Down;
+            fixture.0.nodes.insert(NodeId(node), Err(timeout_error()));
+            fixture.data().exposed_to_site_loss = SOME_DATA;
+            fixture.data().below_target = SOME_DATA;
+            fixture.data().blocked_reasons = vec!["a node is down".to_owned()];
+        }
+        let report = fixture.report();
+        assert_eq!(report.status(), expected, "{target} {down:?}: {report:#?}");
+        assert_eq!(report.survives_site_loss, Some(down.is_empty()));
+        fixture.data().unreadable = SOME_DATA;
+        assert_eq!(fixture.report().status(), Critical);
     }
 }
 

@@ -12,6 +12,7 @@
 mod cluster;
 mod draft;
 mod gateways;
+mod maintenance;
 mod nodes;
 mod schema;
 #[cfg(test)]
@@ -23,6 +24,7 @@ pub use gateways::{
     CommitmentPolicy, DicomConfig, HL7_CHARSETS, Peer, Right, S3Config, TenantConfig, WebConfig,
     check_issuer, dicom_charset_name,
 };
+pub use maintenance::{MaintenanceTarget, MaintenanceWindow};
 pub use nodes::{
     CertificatesConfig, ErasureConfig, GcConfig, HealingConfig, IsolationConfig, PackingConfig,
 };

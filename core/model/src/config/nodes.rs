@@ -2,9 +2,12 @@
 
 use std::time::Duration;
 
-use super::schema::{Field, Section, SettingValue, Size, between, require, section};
+use super::{
+    maintenance::MaintenanceWindow,
+    schema::{Field, Section, SettingValue, Size, between, require, section},
+};
 use crate::{
-    ids::SiteName,
+    ids::{SiteName, WallMillis},
     limits::{PACK_CONTENT_BYTES_MAX, PACK_MEMBERS_MAX, STRIPE_BYTES_MAX},
 };
 
@@ -44,6 +47,9 @@ section! {
         voter_grace_period: Duration = 5 * MINUTE;
         /// The site to which leadership moves, no sooner than five minutes after an election.
         preferred_leader_site: Option<SiteName> = None;
+        /// The hosts and sites that are in maintenance, and until when. `pacsvault cluster
+        /// maintenance` changes it.
+        maintenance: Vec<MaintenanceWindow> = Vec::new();
     }
     internal {
         /// How often a node sends a heartbeat to the leader.
@@ -124,6 +130,12 @@ section! {
 }
 
 impl HealingConfig {
+    /// Returns the maintenance windows that are open at `now`.
+    pub fn open_windows(&self, now: WallMillis) -> impl Iterator<Item = &MaintenanceWindow> {
+        let windows = self.maintenance.iter();
+        windows.filter(move |window| window.remaining(now).is_some())
+    }
+
     pub(super) fn derive_timeouts(&mut self) {
         self.heartbeat_interval = SECOND.min(self.suspect_after / 5);
         self.up_after = 3 * self.heartbeat_interval;

@@ -36,7 +36,7 @@ export function renderHealthBanner(report, facts = []) {
       renderSiteAnswer(report.sites, "can_read", "read"),
       statusBadge(survivalSeverity, `All data survives the loss of a site: ${survivalLabel}`),
     ),
-    h("p.quiet", null, facts.join(" · ")),
+    h("p.quiet", null, [...facts, ...report.maintenance.map((window) => `In maintenance: ${window}`)].join(" · ")),
   );
 }
 

@@ -45,6 +45,7 @@ async fn pass_with_single_worker_examines_each_stripe_at_most_twice() {
         spaces: BTreeMap::new(),
         config: fast_config(),
         catalog_time: WallMillis(START),
+        wall_time: WallMillis(START),
     };
     let state = cluster.catalog().state.clone();
     let catalog_survey = Arc::new(CatalogSurvey::new(&state, inputs, LogIndex(1)).unwrap());
@@ -117,6 +118,7 @@ async fn aggregated_stripes_give_same_survey_totals() {
         spaces,
         config: fast_config(),
         catalog_time: WallMillis(START),
+        wall_time: WallMillis(START),
     };
     let state = cluster.catalog().state.clone();
     let (groups, incomplete) = read_stripes(&state).unwrap();

@@ -63,14 +63,10 @@ impl Collector {
             return Ok(report.clone());
         }
         let deadline = self.env.now().0 + COLLECTION_TIMEOUT;
-        let mut evidence = self
-            .collect(require_layout(replica)?, deadline, &mut cache)
-            .await;
+        let mut evidence = self.collect(replica, deadline, &mut cache).await?;
         while evidence.data().is_none() && self.env.now().0 + ELECTION_PAUSE * 2 < deadline {
             self.env.sleep(ELECTION_PAUSE).await;
-            evidence = self
-                .collect(require_layout(replica)?, deadline, &mut cache)
-                .await;
+            evidence = self.collect(replica, deadline, &mut cache).await?;
         }
         let report = evaluate(&evidence);
         cache.report = Some((self.env.now().0, report.clone()));
@@ -79,10 +75,11 @@ impl Collector {
 
     async fn collect(
         &self,
-        layout: Arc<Layout>,
+        replica: &dyn Replica,
         deadline: Duration,
         cache: &mut Cache,
-    ) -> ClusterEvidence {
+    ) -> Result<ClusterEvidence, RequestError> {
+        let layout = require_layout(replica)?;
         let now = self.env.now().0;
         let members: Vec<&Node> = layout
             .nodes
@@ -112,14 +109,20 @@ impl Collector {
             };
             nodes.insert(node.id, response);
         }
+        let config = replica.config();
         let mut evidence = ClusterEvidence {
+            maintenance: config
+                .healing
+                .open_windows(self.env.wall())
+                .cloned()
+                .collect(),
             evaluated_by: self.name.to_string(),
             layout,
             nodes,
             gateways: Vec::new(),
         };
         evidence.gateways = recent_gateway_evidence(&evidence);
-        evidence
+        Ok(evidence)
     }
 
     async fn request_evidence(
