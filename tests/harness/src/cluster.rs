@@ -546,7 +546,12 @@ impl Cluster {
             .find(|path| !path.exists())
             .context("no unused file name")?;
         fs::write(&path, document)?;
-        output(self.admin().args(["cluster", "config", "apply"]).arg(path)).map(drop)
+        output(
+            self.admin()
+                .args(["cluster", "config", "apply", "--yes"])
+                .arg(path),
+        )
+        .map(drop)
     }
 
     /// Waits until every node is up, a leader is elected, and the cluster has enough voters: five

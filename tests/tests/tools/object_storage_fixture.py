@@ -182,7 +182,7 @@ class Cluster:
             topology = "--sites 1,1,1"
         self.cli(f"cluster init {topology} --development-policy --if-not-exists")
         (self.directory / "cluster.toml").write_text(MANUAL_PACKING + self.node_settings)
-        self.cli("cluster config apply cluster.toml")
+        self.cli("cluster config apply cluster.toml --yes")
         self.wait_until_up()
         for grant in ["gateway/demo reader", "gateway/demo writer", "web/* reader"]:
             self.cli(f"access grant {grant} --tenant {TENANT}")

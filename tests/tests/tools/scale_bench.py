@@ -224,7 +224,7 @@ class Benchmark:
         shutil.rmtree(cluster.directory, ignore_errors=True)
         cluster.create()
         (cluster.directory / "cluster.toml").write_text(SETTINGS)
-        cluster.cli("cluster config apply cluster.toml")
+        cluster.cli("cluster config apply cluster.toml --yes")
         cluster.cli("access grant web/token reader writer")
         cluster.cli(f"{RETENTION_RULE} 30")
         cluster.join("gateway-a", "a", "gateway")

@@ -107,7 +107,7 @@ class Testbed(Cluster):
         self.create()
         (self.directory / "cluster.toml").write_text(settings)
         with self.gateways_stopped():
-            self.cli("cluster config apply cluster.toml")
+            self.cli("cluster config apply cluster.toml --yes")
             self.cli("access grant web/token reader")
             self.cli("access grant operator/admin reader writer reconciler curator auditor --all-tenants --unattended")
 
