@@ -17,10 +17,11 @@ from random import Random
 from .cluster import TOPOLOGIES, Cluster
 from .experiment import Experiment
 from .faults import FAULTS, PROCESS_FAULTS, killed, stay_off_until_now
+from .lifecycle import run_five_years
 from .maintenance import Maintenance
 from .network import Loopback, Network
 from .system import Failure, disable_fsync, enter_namespaces, run
-from .workload import Workload
+from .workload import WEB_PKI, Workload
 
 # These intervals are shortened, so that this work happens within a run.
 INTERVALS = "packing.idle_after=10s packing.max_wait=1m gc.interval=1m"
@@ -42,6 +43,7 @@ def parse_options():
     add("faults", nargs="*", metavar="FAULT", help="the faults to inject (default: all)")
     add("--topology", choices=TOPOLOGIES, default="three-sites", help="(default: %(default)s)")
     add("--minutes", type=float, help="inject the faults at random for this long, with maintenance (default: each one once)")
+    add("--five-years", action="store_true", help="make five years of planned changes instead of injecting faults")
     add("--fault-seconds", type=float, help="the duration of each fault (default: 3 to 70)")
     add("--seed", type=int, default=secrets.randbelow(10**6), help="seeds the choices, but not the timing (default: random)")
     add("--rate", default="3", help="instances per second (default: %(default)s)")
@@ -64,16 +66,19 @@ def create_cluster(options, is_root):
             host.append_config(SITE_CACHE)
         if host.role == "gateway":
             # The workload sends its token only over TLS. A node certificate is the only kind that is valid for a server.
-            cluster.cli(f"security pki issue '{cluster.pki}' --role node web-{host.site} --host {host.address}")
-            host.append_config(WEB_TLS.format(cluster.pki / f"node-web-{host.site}"))
+            name = f"web-{secrets.token_hex(4)}"
+            cluster.cli(f"security pki issue {WEB_PKI} --role node {name} --host {host.address} --valid-for 3650d")
+            host.append_config(WEB_TLS.format(cluster.directory / WEB_PKI / f"node-{name}"))
 
     network = Network() if is_root else Loopback()
     topology = TOPOLOGIES[options.topology]
     cluster = Cluster(options.binaries.absolute(), options.out / "cluster", network, topology, is_root, prepare_host)
     # The clock of a provider cannot be set.
     begins_in_past = "clock" in options.faults and not topology.bucket_sites
-    if "clock" in options.faults:
+    cluster.directory.mkdir()
+    if "clock" in options.faults or options.five_years:
         cluster.fake_clocks("-3d" if begins_in_past else "+0")
+    cluster.cli(f"security pki init {WEB_PKI}")
     cluster.create()
     cluster.cli(f"cluster config set tenants.main.issuer=HOSPITAL {INTERVALS}")
     if begins_in_past:
@@ -174,8 +179,8 @@ def main():
     is_root = enter_namespaces()
     for number in [signal.SIGTERM, signal.SIGHUP]:
         signal.signal(number, signal.default_int_handler)
-    options.faults = options.faults or list(FAULTS)
-    if not is_root:
+    options.faults = [] if options.five_years else options.faults or list(FAULTS)
+    if options.faults and not is_root:
         omitted = [name for name in options.faults if name not in PROCESS_FAULTS]
         options.faults = [name for name in options.faults if name in PROCESS_FAULTS]
         print(f"Left out, because they need root: {', '.join(omitted) or 'no faults'}")
@@ -186,7 +191,7 @@ def main():
     print(f"Creating the cluster in {options.out}, with seed {options.seed}", flush=True)
     options.out.mkdir(parents=True)
     cluster = create_cluster(options, is_root)
-    status = run_experiment(options, cluster)
+    status = (run_five_years if options.five_years else run_experiment)(options, cluster)
     if status == 0:
         for host in cluster.select():
             host.stop()

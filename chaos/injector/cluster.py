@@ -6,7 +6,6 @@ Site a consists of the nodes a1 and a2 and of gateway-a, and so on.
 import dataclasses
 import json
 import os
-import re
 import secrets
 import shlex
 import shutil
@@ -95,6 +94,8 @@ class Cluster:
         self.clock = None
         self.environment = {"HOME": str(directory), "PATH": os.environ["PATH"]}
         self.pki = directory / ".config/pacsvault/pki"
+        self.bundle = self.pki.with_name("keys.bundle")
+        self.shares = shlex.join(str(self.pki.with_name("shares") / f"share-{number}.txt") for number in [1, 3, 5])
         self.web_token_file = directory / "web-token"
 
     def fake_clocks(self, offset):
@@ -152,8 +153,6 @@ class Cluster:
         for site in topology.bucket_sites:
             self._add_bucket(site)
         wait_until("the nodes", self.is_up)
-        config = self.pki.with_name("config.toml")
-        config.write_text(re.sub(r"endpoints = .*", f"endpoints = {self.endpoints()}", config.read_text()))
         for line in topology.commands:
             self.cli(line)
         for site in topology.storage_sites if topology.has_gateways else "":
@@ -188,6 +187,13 @@ class Cluster:
     def enroll(self, host):
         [issued] = self.cli(f"cluster host token {host.role}@{host.site}")
         self._set_up(host, f"cluster host join {issued['token']}")
+
+    def enroll_client(self, holder, options=""):
+        """Enrolls a holder such as `backup/main`, whose files are then in `backup-main`. Returns the option that selects them."""
+        [issued] = self.cli(f"cluster host token {holder} {options}")
+        directory = self.directory / holder.replace("/", "-")
+        self.cli(f"cluster host join {issued['token']} --out '{directory}'")
+        return f"--config '{directory}/config.toml'"
 
     def add(self, host):
         # The operations port must be reachable from the router.
@@ -235,10 +241,12 @@ class Cluster:
 
         host = self.new_host(f"{site}1", site, "object-store")
         host.keys_dir.mkdir(parents=True)
-        self.cli(f"security pki issue '{self.pki}' --role node {host.name} --host {host.address}")
-        self.cli(f"cluster host admit '{self.pki}/node-{host.name}.pem'")
-        self.cli(f"security key object-store --out '{host.keys_dir}/object-store.key'")
-        for path in [self.pki / "ca.pem", *self.pki.glob(f"node-{host.name}.*")]:
+        pki = self.directory / "extracted"
+        self.cli(f"security key restore '{self.bundle}' --out '{pki}' {self.shares}")
+        self.cli(f"security pki issue '{pki}' --role node {host.name} --host {host.address}")
+        self.cli(f"cluster host admit '{pki}/node-{host.name}.pem'")
+        self.cli(f"security key object-store --keyring '{pki}/keyring.toml' --out '{host.keys_dir}/object-store.key'")
+        for path in [pki / "ca.pem", *pki.glob(f"node-{host.name}.*")]:
             shutil.copy(path, host.keys_dir)
         roles = ["object-store", "voter"] if len(self.topology.storage_sites) == 2 else ["object-store"]
         host.append_config(OBJECT_STORE_NODE.format(host=host, roles=roles, endpoints=self.endpoints(), provider=address))

@@ -12,7 +12,6 @@ from .system import Failure, wait_until
 
 PAUSE_S = 30
 RETRY_DELAY_S = 5
-KEY_ACTIVATION_DELAY_S = 30
 REPOSITORY = "--repo backups --password-file backup-password"
 # The tenant whose studies expire. Those of the workload are retained.
 LEGACY = "--tenant legacy"
@@ -28,7 +27,7 @@ class Maintenance:
     def prepare(self):
         cli = self.cluster.cli
         (self.cluster.directory / "backup-password").write_text("a password")
-        cli(f"security pki issue '{self.cluster.pki}' --role backup main")
+        self.as_backup_job = self.cluster.enroll_client("backup/main")
         cli("access grant backup/main backup --all-tenants")
         cli(f"backup init {REPOSITORY}")
         cli(f"access grant operator/admin reader writer curator --unattended {LEGACY}")
@@ -60,8 +59,7 @@ class Maintenance:
         return self.retry(self.cluster.cli, line)
 
     def back_up(self):
-        identity = self.cluster.pki / "backup-main"
-        self.cli(f"backup run {REPOSITORY} --cert '{identity}.pem' --key '{identity}.key'")
+        self.cli(f"backup run {REPOSITORY} {self.as_backup_job}")
 
     def expire_study(self):
         directory = self.cluster.directory / "old-study"
@@ -75,12 +73,7 @@ class Maintenance:
         self.cli(f"retention expire --include-imported --yes {LEGACY}")
 
     def rotate_keys(self):
-        pki = self.cluster.pki
-        self.cli(f"security key rotate --activate-after {KEY_ACTIVATION_DELAY_S}s")
-        self.cli(f"security key restrict main --out '{pki}/gateway-keyring.toml'")
-        for role, name in [("node", "keyring.toml"), ("gateway", "gateway-keyring.toml")]:
-            for host in self.cluster.select(role):
-                shutil.copy(pki / name, host.keys_dir / "keyring.toml")
+        self.cli(f"security key rotate --bundle '{self.cluster.bundle}' {self.cluster.shares}")
 
     def restart_nodes(self):
         for host in self.cluster.members():
@@ -93,10 +86,10 @@ class Maintenance:
                 host.start()
                 wait_until(f"{host.name} to be ready", host.is_ready, RECOVERY_TIMEOUT_S)
 
-    def replace_node(self):
+    def replace_node(self, old=None):
         """Adds a node to a site, and drains another."""
-        # The first node of each site remains, because the configuration files name it as an endpoint.
-        old = self.cluster.select("node", site=self.random.choice(self.cluster.topology.storage_sites))[-1]
+        # One node of each site remains, because the workload's health command names it as an endpoint.
+        old = old or self.cluster.select("node", site=self.random.choice(self.cluster.topology.storage_sites))[-1]
         new = self.cluster.new_host(f"{old.site}{next(self.numbers)}", old.site, "node")
         self.retry(self.cluster.enroll, new)
         self.cluster.add(new)

@@ -9,12 +9,14 @@ from botocore.config import Config
 
 from .system import EXIT_WITH_PARENT, Failure, run, wait_until
 
+# The CA of the gateways' HTTPS certificates, relative to the cluster's directory.
+WEB_PKI = "web-pki"
 CONFIG = """\
 ae_title = "WORKLOAD"
 called_ae_title = "PACSVAULT"
-web = {{authorization_file = "web-authorization", ca = "{pki}/ca.pem"}}
+web = {{authorization_file = "web-authorization", ca = "{web_pki}/ca.pem"}}
 s3 = {{bucket = "workload", access_key_id = "{key[access_key_id]}", secret_access_key = "{key[secret_access_key]}"}}
-grpc = {{tenant = "main", ca = "{pki}/ca.pem", cert = "{pki}/gateway-workload.pem", key = "{pki}/gateway-workload.key"}}
+grpc = {{tenant = "main", ca = "{pki}/ca.pem", cert = "{pki}/application-workload.pem", key = "{pki}/application-workload.key"}}
 """
 SITE_CONFIG = """
 [sites.{host.site}]
@@ -38,7 +40,10 @@ class Workload:
         gateways = cluster.select("gateway")
         peer = f"WORKLOAD --source-addresses {cluster.network.client_address} --hl7-application WORKLOAD"
         cluster.cli(f"gateway peer add {peer} --allow store,commit,query,retrieve,reject,update,merge")
-        cluster.cli(f"security pki issue '{cluster.pki}' --role gateway workload")
+        as_application = cluster.enroll_client("application/workload")
+        # The SDK only reads the certificate files, which this command keeps current.
+        watcher = [*EXIT_WITH_PARENT, *cluster.command(f"status --watch --interval 1m {as_application}")]
+        subprocess.Popen(watcher, env=cluster.environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         cluster.cli("access grant gateway/workload reader writer")
         cluster.cli("access grant web/token reader")
         cluster.cli(f"access grant gateway/{gateways[0].name} curator --unattended")
@@ -46,8 +51,13 @@ class Workload:
         session = boto3.Session(key["access_key_id"], key["secret_access_key"], region_name="us-east-1")
         options = {"endpoint_url": f"http://{gateways[0].address}:9000", "config": Config(proxies={})}
         session.client("s3", **options).create_bucket(Bucket="workload")
-        text = CONFIG.format(key=key, pki=cluster.pki)
-        for host in gateways:
+        self.key = key
+        self.write_config()
+
+    def write_config(self):
+        cluster = self.cluster
+        text = CONFIG.format(key=self.key, pki=cluster.directory / "application-workload/pki", web_pki=cluster.directory / WEB_PKI)
+        for host in cluster.select("gateway"):
             health_command = json.dumps(cluster.command("health", host.site))
             text += SITE_CONFIG.format(host=host, endpoints=cluster.endpoints(host.site), health_command=health_command)
         (self.directory / "workload.toml").write_text(text)
@@ -71,9 +81,9 @@ class Workload:
 
     @contextlib.contextmanager
     def mark(self, text, *options):
-        run("", *self._command("mark", text, *options))
+        run("", *self._command("mark", text, *options), env=self.cluster.environment)
         yield
-        run("", *self._command("mark", text, "--end"))
+        run("", *self._command("mark", text, "--end"), env=self.cluster.environment)
 
     def verify(self, label, sites):
         """Returns whether the data is intact. The findings appear in the report."""

@@ -5,7 +5,7 @@ use std::sync::{Arc, LazyLock};
 use pacsvault_governance::TrustProvider;
 use pacsvault_keys::{Keyring, Keys, RootKey};
 use pacsvault_model::{
-    ids::{ClusterId, Digest, WallMillis},
+    ids::{ClusterId, Digest},
     policy::Person,
     wire::v1::Oidc,
 };
@@ -22,7 +22,7 @@ static KEYS: LazyLock<Arc<Keys>> = LazyLock::new(|| keys_of_generation(CURRENT_G
 fn keys_of_generation(generation: u32) -> Arc<Keys> {
     let root = RootKey::new([7; 32]);
     let mut keyring = Keyring::initial(ClusterId([0; 16]), &root)
-        .with_generations(&root, generation, WallMillis(0))
+        .with_generations(&root, generation)
         .expect("the keyring was derived from this root key");
     keyring
         .generations

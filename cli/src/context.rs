@@ -15,6 +15,7 @@ use pacsvault_ports::{
 use pacsvault_runtime::wall_now;
 use pacsvault_security::expiry;
 use serde_json::{Value, json};
+use tokio::{runtime::Handle, task::block_in_place};
 
 use crate::{
     failure::Failure,
@@ -88,7 +89,14 @@ impl Context {
 
     /// Connects without certificate warnings, for commands that print all warnings themselves.
     pub fn connect_quietly(&self) -> Result<Client, Failure> {
-        let client = Client::connect(Config::try_from(self.settings()?)?)?;
+        let config = Config::try_from(self.settings()?)?;
+        let renewal = config.renewal();
+        let endpoints = config.seed_addresses();
+        let update = renewal.ensure_current(&endpoints);
+        if let Err(error) = block_in_place(|| Handle::current().block_on(update)) {
+            eprint_line(format!("warning: cannot renew the certificate: {error}"));
+        }
+        let client = Client::connect(config)?;
         // All calls of one command share a request ID in the logs of the nodes.
         set_process_request_id(RequestId::new(client.env().random()));
         token_cache::resume_session(&client, self.global.purpose.clone().unwrap_or_default())?;

@@ -238,7 +238,7 @@ fn specific_hint(class: Class, code: ErrorCode) -> Option<&'static str> {
         (_, ErrorCode::PermissionDenied) => {
             "run `pacsvault access whoami` to see your identity and roles; a missing role needs \
              `pacsvault access grant`, a blocked subject needs `pacsvault access unblock`, and a \
-             revoked or unsuitable certificate needs a replacement from `pacsvault security pki issue`"
+             revoked or unsuitable certificate needs a replacement from `pacsvault cluster host token`"
         }
         (_, ErrorCode::NotFound) => {
             "run `pacsvault ls` to list studies and buckets, or `pacsvault ls STUDY` or `pacsvault \

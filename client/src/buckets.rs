@@ -10,7 +10,6 @@ use pacsvault_model::{
     },
 };
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError, check_outcomes};
-use pacsvault_runtime::wall_now;
 
 use crate::connection::call;
 
@@ -189,10 +188,12 @@ impl Buckets {
         id: &str,
         secret: &str,
     ) -> Result<String, RequestError> {
+        // The layout names the active key generation.
+        self.coordinator.layout().await?;
         if let Ok(keyring) = self.coordinator.keyring()
             && keyring.check_tenant(tenant).is_ok()
         {
-            return Ok(keyring.encrypt_secret(wall_now(), tenant, id, secret)?);
+            return Ok(keyring.encrypt_secret(tenant, id, secret)?);
         }
         Ok(call(
             &self.coordinator,

@@ -30,7 +30,7 @@ use pacsvault_ports::{
 };
 use pacsvault_runtime::TokioEnv;
 use pacsvault_security::{Credentials, Role};
-use pacsvault_transport::{CertificateSigner, TonicPeer};
+use pacsvault_transport::{CertificateSigner, TonicPeer, renewal::Process};
 use parking_lot::RwLock;
 
 use crate::{
@@ -207,6 +207,18 @@ impl Client {
             "member list",
             remember_members_periodically(Arc::downgrade(&connection), connection.env.clone()),
         ));
+        let weak = Arc::downgrade(&connection);
+        let renewal = connection.config.renewal().run(move || {
+            let connection = weak.upgrade()?;
+            Some(Process {
+                endpoints: connection.config.seed_addresses(),
+                credentials: connection.credential_store.current(),
+                keyring: connection.coordinator.keyring().ok(),
+            })
+        });
+        connection
+            .env
+            .spawn(task::background("certificate renewal", renewal));
         let write_path: Arc<dyn Content> = match mode {
             Mode::Direct => Arc::new(Direct(coordinator.clone())),
             Mode::ViaNode => Arc::new(ViaNode(connection.clone())),

@@ -13,6 +13,7 @@ use std::{
 use pacsvault_keys::file::find_keyring_next_to;
 use pacsvault_model::ids::{self, SiteName, Tenant};
 use pacsvault_transport::members::KnownMembers;
+use pacsvault_transport::renewal::Renewal;
 use serde::Deserialize;
 
 /// The environment variable that names the configuration file.
@@ -260,6 +261,18 @@ pub struct Config {
 }
 
 impl Config {
+    /// Returns the files that the cluster keeps current for an enrolled client. A running client
+    /// does that by itself. Call [`Renewal::ensure_current`] first if it may have been stopped during a
+    /// rotation, or until its certificate expired.
+    pub fn renewal(&self) -> Renewal {
+        Renewal {
+            ca: self.ca.clone(),
+            certificate: self.cert.clone(),
+            key: self.key.clone(),
+            keyring: self.keyring.clone(),
+        }
+    }
+
     /// Returns the endpoints, followed by the other members that the client remembers.
     pub fn seed_addresses(&self) -> Vec<String> {
         self.known_members()

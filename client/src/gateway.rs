@@ -15,9 +15,8 @@ use pacsvault_ports::{
     task,
 };
 use pacsvault_security::{Expiry, expiry};
-use pacsvault_transport::enrollment::Renewal;
 
-use crate::{client::Client, config::Config};
+use crate::client::Client;
 
 /// Creates the monitor for a client in [`Mode::Direct`](crate::Mode::Direct), and starts its probes.
 /// Run [`GatewayMonitor::run`] as a task, and call [`GatewayMonitor::deregister`] before exiting.
@@ -57,15 +56,6 @@ pub fn monitor(
         seeds: client.seeds(),
         local_state: Box::new(local_state),
     })
-}
-
-/// Returns the means to renew the certificate of a gateway that was enrolled with a join token.
-pub fn renewal(config: &Config) -> Renewal {
-    Renewal {
-        ca: config.ca.clone(),
-        certificate: config.cert.clone(),
-        key: config.key.clone(),
-    }
 }
 
 /// Returns `error` as it applies to a client of the gateway.

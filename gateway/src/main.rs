@@ -160,14 +160,6 @@ fn connect(config: &Config) -> anyhow::Result<Client> {
     Ok(client)
 }
 
-async fn node_addresses(client: Client) -> Vec<String> {
-    let mut addresses = client.config().seed_addresses();
-    if let Ok(layout) = client.coordinator().layout().await {
-        addresses.extend(layout.nodes.values().map(|node| node.address.clone()));
-    }
-    addresses
-}
-
 async fn bind(listen: std::net::SocketAddr) -> anyhow::Result<TcpListener> {
     TcpListener::bind(listen)
         .await
@@ -182,17 +174,12 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     memory_limit::install(config.memory_limit_bytes)?;
     let metrics = monitoring::install()?;
-    let renewal = pacsvault_client::gateway::renewal(&config.cluster);
+    let renewal = config.cluster.renewal();
     renewal
-        .ensure_valid(&config.cluster.seed_addresses())
+        .ensure_current(&config.cluster.seed_addresses())
         .await
         .context("cannot obtain a valid certificate")?;
     let client = connect(&config)?;
-    let renewal_client = client.clone();
-    tokio::spawn(task::service(
-        "certificate renewal",
-        renewal.run(move || node_addresses(renewal_client.clone())),
-    ));
     let gateway = Gateway::new(client, config.clone());
     if let Some(listen) = config.ops_listen {
         let listener = bind(listen).await?;

@@ -90,7 +90,7 @@ impl CertificateManager {
             current_cluster == new_cluster,
             "the new certificates belong to cluster {new_cluster}, but this node belongs to \
              cluster {current_cluster}; use `pacsvault security pki rotate-ca` to replace the CA, because \
-             `pacsvault security pki init` creates a different cluster"
+             a new `pacsvault security pki init` creates a different cluster"
         );
         // The two fallible steps come first. They reject the same inputs, so the second cannot fail
         // after the first has succeeded.

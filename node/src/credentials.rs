@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use pacsvault_keys::file::find_keyring_next_to;
 use pacsvault_runtime::wall_now;
 use pacsvault_security::{Credentials, credentials::CredentialPaths};
-use pacsvault_transport::enrollment::Renewal;
+use pacsvault_transport::renewal::Renewal;
 
 use crate::config::Config;
 
@@ -33,11 +34,15 @@ pub fn load(config: &Config) -> anyhow::Result<Arc<Credentials>> {
     Ok(Arc::new(credentials))
 }
 
-/// Returns the means to renew the certificate of an enrolled node.
+/// Returns the files that the cluster keeps current on an enrolled node.
 pub fn renewal(config: &Config) -> Renewal {
     Renewal {
         ca: config.tls.ca.clone(),
         certificate: config.tls.cert.clone(),
         key: config.tls.key.clone(),
+        keyring: config
+            .keyring
+            .clone()
+            .or_else(|| find_keyring_next_to(&config.tls.ca)),
     }
 }

@@ -47,7 +47,7 @@ use crate::{
     disk_space::DiskSpaceMonitor,
     guard,
     identity::IdentityFile,
-    issuer::{NodeIssuer, member_addresses},
+    issuer::NodeIssuer,
     object_store::IfUnused,
     ops::{OpsServer, OpsState},
     optional,
@@ -139,6 +139,7 @@ impl ReplicaStarter for LocalReplicaStarter {
                     {
                         keys.pin(key, env.wall());
                     }
+                    keys.activate(replica.layout().map_or(0, |layout| layout.key_generation));
                 }),
             }
         })
@@ -312,7 +313,7 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
     let renewal = credentials::renewal(&config);
     let seeds = config.seeds();
     tokio::select! {
-        result = renewal.ensure_valid(&seeds) => result.context("cannot obtain a valid certificate")?,
+        result = renewal.ensure_current(&seeds) => result.context("cannot obtain a valid certificate")?,
         () = stop_signals.received() => return Ok(ExitReason::StopRequested),
     }
     let credentials = credentials::load(&config)?;
@@ -503,7 +504,8 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
             follow_catalog(search, node.clone()),
         ));
     }
-    node.add_warning_source(Arc::new(move || keys.warnings()));
+    let watched_keys = keys.clone();
+    node.add_warning_source(Arc::new(move || watched_keys.warnings()));
     let coordinator = Coordinator::new(options, env.clone(), peer.clone(), signer.clone());
     node.health().set_coordinator(coordinator.clone());
     env.spawn(task::service("health", node.health().run(config.probes)));
@@ -547,16 +549,17 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
         ]
         .concat()
     }));
-    let renewing_node = node.clone();
+    let issuer = Arc::new(NodeIssuer {
+        node: node.clone(),
+        files: renewal.clone(),
+        certificates: certificates.clone(),
+        keys,
+    });
+    let renewing_issuer = issuer.clone();
     tokio::spawn(task::service(
         "certificate renewal",
-        renewal.run(move || std::future::ready(member_addresses(&renewing_node))),
+        renewal.run(move || Some(renewing_issuer.process())),
     ));
-    let issuer = NodeIssuer {
-        node: node.clone(),
-        config: config.clone(),
-        certificates: certificates.clone(),
-    };
     let configured_node = node.clone();
     let cluster_config = move || {
         configured_node
@@ -581,7 +584,7 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
         guard.0.clone().run_jobs(Some(Arc::new(editor))),
     ));
     let server = Server::with_routes(tls, service, Some(coordinator.clone()), public_api)?
-        .with_issuer(Arc::new(issuer))
+        .with_issuer(issuer)
         .with_connection_limit(descriptor_budget.connections);
     let connections = server.counters();
     let warnings = Arc::new(WarningReporter::default());

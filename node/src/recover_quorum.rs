@@ -243,6 +243,7 @@ mod tests {
             cluster: ClusterId([7; 16]),
             version: LayoutVersion(1),
             cluster_version: 1,
+            key_generation: 0,
             nodes: (1..=3).map(|id| (NodeId(id), node(id))).collect(),
             volumes: BTreeMap::new(),
             default_profile: "standard".parse().expect("the name is valid"),

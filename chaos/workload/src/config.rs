@@ -14,7 +14,7 @@ use serde::{Deserialize, Deserializer, de::Error};
 const FILE_NAME: &str = "workload.toml";
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
     /// The test directory, to which all other paths are relative.
@@ -33,7 +33,7 @@ pub struct Config {
     pub sites: BTreeMap<String, Endpoints>,
 }
 
-#[derive(Default, Deserialize)]
+#[derive(Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DimseTls {
     pub ca: Option<PathBuf>,
@@ -41,14 +41,14 @@ pub struct DimseTls {
     pub key: Option<PathBuf>,
 }
 
-#[derive(Default, Deserialize)]
+#[derive(Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct WebCredentials {
     pub authorization_file: Option<PathBuf>,
     pub ca: Option<PathBuf>,
 }
 
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct S3Credentials {
     pub bucket: String,
@@ -56,7 +56,7 @@ pub struct S3Credentials {
     pub secret_access_key: String,
 }
 
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GrpcCredentials {
     pub tenant: String,
@@ -65,7 +65,7 @@ pub struct GrpcCredentials {
     pub key: PathBuf,
 }
 
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Endpoints {
     pub dicom: String,

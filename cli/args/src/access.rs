@@ -183,17 +183,23 @@ pub enum Policy {
     /// Replace the access administrators by using the recovery shares
     ///
     /// Any operator certificate can run this command, even if it is blocked. The named certificates
-    /// are unblocked, and all other subjects lose the access-admin role.
+    /// are unblocked, and all other subjects lose the access-admin role. Unused join tokens are revoked.
     #[command(after_help = examples(&[(
         "End a lockout",
         "pacsvault access policy reset --admin operator/carol --admin operator/dave \\\n  share-1.txt share-4.txt share-5.txt",
+    ), (
+        "Replace the stolen key of one of two administrators",
+        "pacsvault access policy reset --admin operator/carol --enroll operator/dave -",
     )]))]
     Reset {
         /// Share files, recovery.key, or `-` for standard input
         #[arg(required = true, value_name = "SHARE")]
         shares: Vec<PathBuf>,
         /// New administrator, as operator/NAME. Name two if changes need two-person approval
-        #[arg(long, required = true, value_name = "SUBJECT")]
+        #[arg(long, required_unless_present = "enroll", value_name = "SUBJECT")]
         admin: Vec<String>,
+        /// Like --admin, but also revoke the key of that name, and print a join token for a new one
+        #[arg(long, value_name = "SUBJECT", value_parser = crate::host::parse_holder)]
+        enroll: Vec<pacsvault_model::wire::v1::JoinTerms>,
     },
 }

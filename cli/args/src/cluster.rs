@@ -14,7 +14,7 @@ use crate::{
 pub enum Cluster {
     /// Create a cluster, with this host as its first node
     ///
-    /// Generates the CA, the encryption keys, their backup and an administrator's certificate in the
+    /// Generates the recovery shares, the key bundle and an administrator's certificate in the
     /// administration directory, then configures and starts the node in the site that `--site` names.
     /// Files that the directory already contains are used, so the command can be repeated.
     #[command(after_help = examples(&[(

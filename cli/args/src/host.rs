@@ -4,48 +4,60 @@ use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
 use pacsvault_model::{
-    catalog::hosts::role_name,
+    catalog::hosts::{CLIENT_ROLES, role_name},
     ids::{NodeName, SiteName, Tenant},
-    wire::v1::HostRole,
+    wire::v1::{HostRole, JoinTerms},
 };
 
 use crate::{examples::examples, values::parse_duration};
 
 #[derive(Debug, Subcommand)]
 pub enum Host {
-    /// Create join tokens, and print the command to run on each new host
+    /// Create join tokens for hosts, people and programs
     ///
-    /// A token works once. Until then, treat it like the encryption keys to which it leads.
+    /// The output is the command to run on each machine. A token works once. Until then, treat it
+    /// like the keys to which it leads.
+    ///
+    /// A person or a program has no access until you grant it roles. A token for a name that is
+    /// already enrolled needs the approval of a second access administrator.
     #[command(after_help = examples(&[
         ("Add two nodes and a gateway", "pacsvault cluster host token node@west node@west gateway@west"),
         ("Add a gateway for two tenants", "pacsvault cluster host token gateway@east --tenants main,research"),
+        ("Add a person and a backup job", "pacsvault cluster host token operator/alice backup/nightly"),
     ]))]
     Token {
-        /// Role and site of each host. The roles are node, witness and gateway
-        #[arg(required = true, value_name = "ROLE@SITE", value_parser = parse_role_and_site)]
-        hosts: Vec<(HostRole, SiteName)>,
-        /// Tenants that the gateways serve. DICOMweb uses the first one [default: the current tenant]
+        /// ROLE@SITE for a node, witness or gateway. ROLE/NAME for an operator, auditor, backup or
+        /// application
+        #[arg(required = true, value_name = "HOLDER", value_parser = parse_holder)]
+        holders: Vec<JoinTerms>,
+        /// Tenants whose keys the gateways and applications receive. DICOMweb uses the first one
+        /// [default: the current tenant for a gateway, and none for an application]
         #[arg(long, value_name = "LIST", value_delimiter = ',')]
         tenants: Vec<Tenant>,
         /// Validity period, at most 7d
         #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = parse_duration)]
         valid_for: Duration,
     },
-    /// Add this host to a cluster, and start its service
+    /// Enroll this host, or a person or a program on it, with a join token
     ///
-    /// Run it as root. The private key is generated on this host, and the certificate is renewed
-    /// automatically. The command waits until the service is ready.
+    /// The private key is generated on this host. The certificate and the keys are kept current
+    /// automatically. For a node, a witness or a gateway, run the command as root; it starts the
+    /// service, and waits until that is ready.
     ///
     /// After you have reinstalled the operating system of a node, pass its former disks. The node
     /// keeps its name and its data.
     #[command(after_help = examples(&[
         ("Add a storage node", "pacsvault cluster host join TOKEN --disk /srv/pacsvault/disk-1"),
-        ("Add a gateway or a witness", "pacsvault cluster host join TOKEN"),
+        ("Add a gateway, a witness or yourself", "pacsvault cluster host join TOKEN"),
+        ("Add an application", "pacsvault cluster host join TOKEN --out /etc/ris/pacsvault"),
     ]))]
     Join {
         /// Token from `pacsvault cluster host token`
         #[arg(env = "PACSVAULT_JOIN_TOKEN", hide_env_values = true)]
         token: String,
+        /// Directory for the files of a person or a program [default: ~/.config/pacsvault]
+        #[arg(long, short, value_name = "PATH", conflicts_with = "HostOptions")]
+        out: Option<PathBuf>,
         #[command(flatten)]
         host: HostOptions,
     },
@@ -99,11 +111,31 @@ pub struct HostOptions {
     pub root: Option<PathBuf>,
 }
 
-fn parse_role_and_site(text: &str) -> Result<(HostRole, SiteName), String> {
-    let (name, site) = text.split_once('@').unwrap_or_default();
-    let role = [HostRole::Node, HostRole::Witness, HostRole::Gateway]
-        .into_iter()
-        .find(|role| role_name(*role) == name)
-        .ok_or("expected node@SITE, witness@SITE or gateway@SITE")?;
-    Ok((role, site.parse().map_err(|error| format!("{error}"))?))
+/// Parses `ROLE@SITE` or `ROLE/NAME`.
+pub(crate) fn parse_holder(text: &str) -> Result<JoinTerms, String> {
+    const EXPECTED: &str = "expected node@SITE, witness@SITE, gateway@SITE, operator/NAME, \
+                            auditor/NAME, backup/NAME or application/NAME";
+    let find = |roles: &[HostRole], name: &str| {
+        let role = roles.iter().find(|role| role_name(**role) == name);
+        role.map(|role| i32::from(*role)).ok_or(EXPECTED)
+    };
+    let mut terms = JoinTerms::default();
+    if let Some((role, site)) = text.split_once('@') {
+        terms.role = find(
+            &[HostRole::Node, HostRole::Witness, HostRole::Gateway],
+            role,
+        )?;
+        terms.site = site
+            .parse::<SiteName>()
+            .map_err(|error| error.to_string())?
+            .to_string();
+    } else {
+        let (role, name) = text.split_once('/').ok_or(EXPECTED)?;
+        terms.role = find(&CLIENT_ROLES, role)?;
+        terms.name = name
+            .parse::<NodeName>()
+            .map_err(|_| "a name consists of lowercase letters, digits and hyphens")?
+            .to_string();
+    }
+    Ok(terms)
 }

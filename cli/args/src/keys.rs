@@ -1,11 +1,11 @@
 //! Arguments of `pacsvault security key`.
 
-use std::{path::PathBuf, time::Duration};
+use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use pacsvault_model::ids::Tenant;
 
-use crate::{examples::examples, values::parse_bounded_duration};
+use crate::examples::examples;
 
 #[derive(Debug, Subcommand)]
 pub enum Key {
@@ -14,6 +14,7 @@ pub enum Key {
     /// After a rotation, the number of versions that use the old generation falls to 0 as their
     /// keys are rewrapped.
     #[command(after_help = examples(&[
+        ("Show the keys of the cluster", "pacsvault security key status"),
         ("Show the state of a keyring", "pacsvault security key status --keyring pki/keyring.toml"),
     ]))]
     Status,
@@ -22,8 +23,7 @@ pub enum Key {
     /// Give each gateway and application a keyring for the tenants that it serves, so that it
     /// cannot decrypt the data of other tenants. Nodes need the complete keyring.
     ///
-    /// Run the command again after each rotation. It replaces an earlier restricted keyring, but
-    /// never a complete one.
+    /// The command replaces an earlier restricted keyring, but never a complete one.
     #[command(after_help = examples(&[
         (
             "Write the keyring of a gateway that serves the tenant main",
@@ -52,23 +52,24 @@ pub enum Key {
         #[arg(long, short, value_name = "PATH")]
         out: PathBuf,
     },
-    /// Add a new key generation to the keyring
+    /// Replace the encryption keys with a new generation
     ///
-    /// The command needs recovery.key next to the keyring; `pacsvault security key import` recreates it from
-    /// the recovery shares. Afterward, copy the new keyring.toml to every node that has one, and
-    /// renew the keyrings of gateways with `pacsvault security key restrict`. Running processes reload their
-    /// keyring automatically.
+    /// The hosts fetch the new generation automatically, and the cluster uses it as soon as all of
+    /// them have it, including backup jobs. The keys of stored objects are then rewrapped in the
+    /// background. The data itself is not rewritten.
     ///
-    /// The keys of stored objects are rewrapped in the background. The data itself is not
-    /// rewritten.
+    /// On Kubernetes, the command changes only the local keyring, which you then put into the Secret.
     #[command(after_help = examples(&[
-        ("Rotate, and allow one hour to distribute the keyring", "pacsvault security key rotate --keyring pki/keyring.toml"),
+        ("Read three shares from files", "pacsvault security key rotate share-1.txt share-4.txt share-5.txt"),
+        ("Type the shares, one per line, and then press Ctrl-D", "pacsvault security key rotate -"),
     ]))]
     Rotate {
-        /// Delay before new writes use the generation, from 100ms to 24h. Distribute the keyring
-        /// within this time
-        #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_bounded_duration)]
-        activate_after: Duration,
+        /// Share files, or `-` for standard input [default: recovery.key next to the keyring]
+        #[arg(value_name = "SHARE")]
+        shares: Vec<PathBuf>,
+        /// Key bundle to update [default: keys.bundle in the administration directory]
+        #[arg(long, value_name = "FILE")]
+        bundle: Option<PathBuf>,
     },
     /// Remove unused key generations from the keyring
     ///
@@ -83,7 +84,7 @@ pub enum Key {
     /// catalog requires the old generations. Anyone who has the root key or enough shares can still
     /// derive them.
     #[command(after_help = examples(&[
-        ("Retire old generations after rewrapping has finished", "pacsvault security key retire --keyring pki/keyring.toml"),
+        ("Retire old generations after rewrapping has finished", "pacsvault security key retire"),
     ]))]
     Retire {
         /// Continue even if a node or gateway does not use the active generation or does not respond
@@ -140,8 +141,8 @@ pub enum Key {
     ///
     /// The recovery shares decrypt the bundle. With the bundle, enough shares and the backup
     /// repository, you can rebuild the cluster on new machines; see
-    /// docs/runbooks/disaster-recovery.md. Create a new bundle whenever the CA, the password or the
-    /// keys change.
+    /// docs/runbooks/disaster-recovery.md. Run the command again when the password changes. It
+    /// keeps the other contents of an existing bundle.
     #[command(after_help = examples(&[
         (
             "Create a bundle that includes the S3 credentials of the repository",
@@ -186,9 +187,9 @@ pub struct KeyBackup {
     /// Share files, or `-` for standard input [default: recovery.key next to the keyring]
     #[arg(value_name = "SHARE")]
     pub shares: Vec<PathBuf>,
-    /// File to write the bundle to. An older bundle of the same cluster is replaced
+    /// Bundle to create or update [default: keys.bundle in the administration directory]
     #[arg(long, short, value_name = "PATH")]
-    pub out: PathBuf,
+    pub out: Option<PathBuf>,
     /// Location of the backup repository
     #[arg(
         long,

@@ -12,7 +12,7 @@ use crate::{examples::examples, values::parse_role};
 pub enum Pki {
     /// Create the intermediate CA with which storage nodes enroll hosts
     ///
-    /// `pacsvault cluster create` does this for you. Repeat it after a CA rotation.
+    /// `pacsvault cluster create` does this for you.
     #[command(after_help = examples(&[("Write new-pki/host-ca.key", "pacsvault security pki host-ca new-pki")]))]
     HostCa {
         /// Directory of the root CA
@@ -24,10 +24,19 @@ pub enum Pki {
     /// client. Keep ca.key off the nodes, because it can issue a certificate for any role. Give
     /// keyring.toml to the gateways, and to nodes that serve clients without a keyring. Keep
     /// recovery.key offline, and back it up with `pacsvault security key export`.
-    #[command(after_help = examples(&[("Create the files in ./pki", "pacsvault security pki init ./pki")]))]
+    #[command(after_help = examples(&[
+        ("Create the files in ./pki", "pacsvault security pki init ./pki"),
+        ("Create the next CA of a cluster on Kubernetes", "pacsvault security pki init ./pki-2 --replace --ca-dir ./pki"),
+    ]))]
     Init {
         /// Directory for ca.pem, ca.key, keyring.toml and recovery.key
         dir: PathBuf,
+        /// Create only a new CA, which will replace the one in --ca-dir
+        #[arg(long, requires = "ca_dir")]
+        replace: bool,
+        /// Directory that contains the current ca.pem and ca.key
+        #[arg(long, value_name = "DIR", requires = "replace")]
+        ca_dir: Option<PathBuf>,
     },
     /// Issue a certificate and its private key
     ///
@@ -154,18 +163,28 @@ pub enum Pki {
         )]
         gateway_tenants: Vec<pacsvault_model::ids::Tenant>,
     },
-    /// Create a new certificate authority for an existing cluster
+    /// Replace the certificate authority of the running cluster
     ///
-    /// The command prints the steps for switching without downtime: trust both CAs everywhere,
-    /// renew every certificate, and then stop trusting the old CA. See
-    /// docs/operations/certificates.md.
-    #[command(after_help = examples(&[("Create the next CA in ./pki-2", "pacsvault security pki rotate-ca ./pki ./pki-2")]))]
+    /// All hosts first trust both CAs, then renew their certificates, and then stop trusting the old
+    /// one. This takes about two minutes and causes no downtime. Hosts and people that are offline
+    /// catch up when they next connect. The new CA's key is stored only in the key bundle.
+    ///
+    /// The command needs the access-admin role, and revokes all unused join tokens. If it is
+    /// interrupted, run it again.
+    #[command(after_help = examples(&[
+        ("Read three shares from files", "pacsvault security pki rotate-ca share-1.txt share-4.txt share-5.txt"),
+        ("Switch to your own CA, and type the shares", "pacsvault security pki rotate-ca --ca-dir ./next -"),
+    ]))]
     RotateCa {
-        /// Directory that contains the current ca.pem and ca.key
-        #[arg(value_name = "OLD_DIR")]
-        old_dir: PathBuf,
-        /// Directory for the new CA
-        #[arg(value_name = "NEW_DIR")]
-        new_dir: PathBuf,
+        /// Share files, or `-` for standard input
+        #[arg(required = true, value_name = "SHARE")]
+        shares: Vec<PathBuf>,
+        /// Key bundle to update [default: keys.bundle in the administration directory]
+        #[arg(long, value_name = "FILE")]
+        bundle: Option<PathBuf>,
+        /// Use the external CA whose ca.pem, host-ca.key, operator-admin.pem and operator-admin.key
+        /// are in this directory
+        #[arg(long, value_name = "DIR")]
+        ca_dir: Option<PathBuf>,
     },
 }

@@ -131,8 +131,8 @@ pub async fn run(context: &Context, command: Access) -> Result<(), Failure> {
                 return failure;
             }
             failure.with_hint(
-                "to block the last access administrator, issue another operator certificate \
-                     with `pacsvault security pki issue`, run `pacsvault access grant operator/NAME \
+                "to block the last access administrator, enroll another operator \
+                     with `pacsvault cluster host token`, run `pacsvault access grant operator/NAME \
                      access-admin --all-tenants --unattended`, and repeat this command with the \
                      new certificate",
             )

@@ -4,16 +4,20 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
     net::UdpSocket,
-    path::{self, Path},
+    path::{self, Path, PathBuf},
     time::Duration,
 };
 
-use pacsvault_admin::installation::{Installation, volume_on};
+use pacsvault_admin::installation::{self, CLIENT_CONFIG_FILE, Installation, volume_on};
 use pacsvault_cli::dev::find_binary;
 use pacsvault_cli_args::host::{Host, HostOptions};
 use pacsvault_client::Client;
 use pacsvault_model::{
-    catalog::{Command, command::GovernanceCommand, hosts::role_name},
+    catalog::{
+        Command,
+        command::GovernanceCommand,
+        hosts::{CLIENT_ROLES, describe_holder, role_name},
+    },
     ids::Digest,
     layout::NodeState,
     text::list_text,
@@ -22,10 +26,10 @@ use pacsvault_model::{
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_runtime::wall_now;
 use pacsvault_security::{
-    Role,
+    Identity, Role, endorsement,
     enrollment::{create_token, parse_chain, parse_token},
-    identity::key_digest,
-    pki::generate_host_key,
+    identity::{extract_public_key, key_digest},
+    pki::{IssuedCertificate, generate_host_key},
 };
 use pacsvault_transport::enrollment;
 use serde_json::{Value, json};
@@ -42,28 +46,43 @@ const READY_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub async fn run(context: &Context, command: Host) -> Result<(), Failure> {
     match command {
-        Host::Join { token, host } => join(context, &token, host).await,
+        Host::Join { token, out, host } => {
+            let token = parse_token(&token).ok_or_else(|| {
+                Failure::usage("the join token is incomplete or mistyped; copy it again")
+            })?;
+            if CLIENT_ROLES.contains(&token.role()) {
+                join_client(context, &token, &client_dir(out)?).await
+            } else {
+                join(context, &token, host).await
+            }
+        }
         Host::Token {
-            hosts,
-            mut tenants,
+            mut holders,
+            tenants,
             valid_for,
         } => {
             let client = context.connect()?;
-            if tenants.is_empty() {
-                tenants.push(client.config().tenant.clone());
+            for terms in &mut holders {
+                if matches!(terms.role(), HostRole::Gateway | HostRole::Application) {
+                    terms.tenants = tenants.iter().map(ToString::to_string).collect();
+                }
+                if terms.role() == HostRole::Gateway && tenants.is_empty() {
+                    terms.tenants.push(client.config().tenant.to_string());
+                }
             }
-            let terms = hosts.into_iter().map(|(role, site)| v1::JoinTerms {
-                role: role.into(),
-                site: site.to_string(),
-                tenants: tenants
-                    .iter()
-                    .filter(|_| role == HostRole::Gateway)
-                    .map(ToString::to_string)
-                    .collect(),
-                expires_millis: wall_now().0 + valid_for.as_secs() * 1_000,
-                ..Default::default()
-            });
-            create_tokens(context, &client, terms.collect()).await
+            let tokens = create_tokens(&client, holders, valid_for).await?;
+            let create = |token: &Token| to_command(Kind::CreateToken(token.record.clone()));
+            let commands = Vec::from_iter(tokens.iter().map(create));
+            let result = execute_or_request_approval(context, &client, &commands).await;
+            // The cluster never learns the secrets, so they must be shown before the approval.
+            if result
+                .as_ref()
+                .err()
+                .is_none_or(|failure| failure.code == ErrorCode::ApprovalRequired)
+            {
+                tokens.iter().for_each(|token| context.out.print(token));
+            }
+            result
         }
         Host::RevokeTokens => {
             context
@@ -174,32 +193,69 @@ pub fn setup_failure(error: io::Error) -> Failure {
     )
 }
 
-async fn join(context: &Context, token: &str, options: HostOptions) -> Result<(), Failure> {
-    let token = parse_token(token)
-        .ok_or_else(|| Failure::usage("the join token is incomplete or mistyped; copy it again"))?;
+/// Returns the directory of a person's or a program's files.
+pub fn client_dir(out: Option<PathBuf>) -> Result<PathBuf, Failure> {
+    let dir = out.or_else(|| Some(std::env::home_dir()?.join(".config/pacsvault")));
+    path::absolute(dir.ok_or_else(|| Failure::usage("set --out"))?).map_err(setup_failure)
+}
+
+/// Uses `token` to obtain a certificate for `key`.
+async fn redeem(
+    token: &v1::JoinToken,
+    key: &IssuedCertificate,
+    mut request: v1::EnrollRequest,
+) -> Result<v1::EnrollResponse, Failure> {
+    let public_key = extract_public_key(&parse_chain(&key.certificate_pem)?[0])?;
+    request.secret = token.secret.clone();
+    request.key_signature = endorsement::sign_key(token, &public_key).into();
+    let pinned = Digest(token.authority[..].try_into().unwrap_or_default());
+    // If a response is lost, only this key can use the token again.
+    let attempts = [&token.endpoints[..]; 3].concat();
+    let result = enrollment::request(&attempts, key, Some(pinned), &request, |response, _| {
+        Ok(response)
+    });
+    result.await.map_err(|error| {
+        Failure::new(
+            ErrorCode::NotMember,
+            format!("cannot join the cluster: {error}"),
+        )
+        .with_hint(
+            "nothing was changed on this host; see docs/operations/certificates.md#troubleshooting",
+        )
+    })
+}
+
+async fn join_client(context: &Context, token: &v1::JoinToken, dir: &Path) -> Result<(), Failure> {
+    installation::check_client(dir).map_err(Failure::usage)?;
+    let key = generate_host_key(None)?;
+    let response = redeem(token, &key, v1::EnrollRequest::default()).await?;
+    installation::write_client(dir, &key.key_pem, &response).map_err(setup_failure)?;
+    let subject = Identity::from_certificate(&parse_chain(&response.certificate)?[0])?;
+    report_done(
+        context.out,
+        format!(
+            "Enrolled {subject}, with the configuration {}.\nAn administrator grants it roles with \
+             `pacsvault access grant {subject} ROLE...`.",
+            path_text(&dir.join(CLIENT_CONFIG_FILE))
+        ),
+    )
+}
+
+async fn join(
+    context: &Context,
+    token: &v1::JoinToken,
+    options: HostOptions,
+) -> Result<(), Failure> {
     let installation = describe_host(options, token.role(), &token.endpoints)?;
     let volume = installation.check().map_err(Failure::usage)?;
     let node_program = volume.map(|_| find_binary("pacsvault-node")).transpose()?;
-    let key = generate_host_key(&installation.address)?;
-    let pinned = Digest(token.authority[..].try_into().unwrap_or_default());
+    let key = generate_host_key(Some(&installation.address))?;
     let request = v1::EnrollRequest {
-        secret: token.secret.clone(),
         name: installation.name.to_string(),
         volume: volume.map(|id| id.0.to_vec().into()).unwrap_or_default(),
+        ..Default::default()
     };
-    // If a response is lost, only this key can use the token again.
-    let attempts = [&token.endpoints[..]; 3].concat();
-    let response = enrollment::request(&attempts, &key, Some(pinned), &request, Ok)
-        .await
-        .map_err(|error| {
-            Failure::new(
-                ErrorCode::NotMember,
-                format!("cannot join the cluster: {error}"),
-            )
-            .with_hint(
-                "nothing was changed on this host; see docs/operations/certificates.md#troubleshooting",
-            )
-        })?;
+    let response = redeem(token, &key, request).await?;
     installation
         .write(&key.key_pem, &response)
         .map_err(setup_failure)?;
@@ -236,11 +292,12 @@ async fn join(context: &Context, token: &str, options: HostOptions) -> Result<()
     report_done(context.out, format!("Enrolled {enrolled}. It is ready."))
 }
 
-async fn create_tokens(
-    context: &Context,
+/// Generates and signs tokens, which the caller must still record in the catalog.
+pub async fn create_tokens(
     client: &Client,
-    hosts: Vec<v1::JoinTerms>,
-) -> Result<(), Failure> {
+    holders: Vec<v1::JoinTerms>,
+    valid_for: Duration,
+) -> Result<Vec<Token>, Failure> {
     let credentials = client.credentials();
     let layout = client.coordinator().linearizable_layout().await?;
     let mut authority = None;
@@ -263,8 +320,8 @@ async fn create_tokens(
             .with_hint("join tokens need a cluster from `pacsvault cluster create`; otherwise use `pacsvault cluster host admit`")
     })?;
     let known_sites = BTreeSet::from_iter(layout.nodes.values().map(|node| node.site.to_string()));
-    let new_sites =
-        &BTreeSet::from_iter(hosts.iter().map(|terms| terms.site.clone())) - &known_sites;
+    let sites = holders.iter().map(|terms| terms.site.clone());
+    let new_sites = &BTreeSet::from_iter(sites.filter(|site| !site.is_empty())) - &known_sites;
     if !new_sites.is_empty() {
         eprint_line(format!(
             "warning: these sites are new, and each will count as a separate failure domain: {}. \
@@ -273,33 +330,28 @@ async fn create_tokens(
             list_text(known_sites, 10)
         ));
     }
-    let mut commands = Vec::new();
     let mut tokens = Vec::new();
-    for terms in hosts {
+    for mut terms in holders {
+        terms.expires_millis = wall_now().0 + valid_for.as_secs() * 1_000;
         let (text, record) = create_token(
             &credentials,
             terms.clone(),
             authority,
             endpoints.values().cloned().collect(),
         )?;
-        commands.push(to_command(Kind::CreateToken(record)));
-        tokens.push(Token { text, terms });
+        tokens.push(Token {
+            text,
+            terms,
+            record,
+        });
     }
-    let result = execute_or_request_approval(context, client, &commands).await;
-    // The cluster never learns the secrets, so they must be shown before the approval.
-    if result
-        .as_ref()
-        .err()
-        .is_none_or(|failure| failure.code == ErrorCode::ApprovalRequired)
-    {
-        tokens.iter().for_each(|token| context.out.print(token));
-    }
-    result
+    Ok(tokens)
 }
 
-struct Token {
+pub struct Token {
     text: String,
     terms: v1::JoinTerms,
+    pub record: v1::JoinTokenRecord,
 }
 
 impl Report for Token {
@@ -308,6 +360,7 @@ impl Report for Token {
             "token": self.text,
             "role": role_name(self.terms.role()),
             "site": self.terms.site,
+            "name": self.terms.name,
             "expires": time_text(self.terms.expires_millis),
         })
     }
@@ -320,9 +373,8 @@ impl Report for Token {
             ""
         };
         format!(
-            "# On a {} in site {}, before {}:\npacsvault cluster host join {}{disk}\n",
-            role_name(role),
-            self.terms.site,
+            "# For {}, before {}:\npacsvault cluster host join {}{disk}\n",
+            describe_holder(&self.terms),
             time_text(self.terms.expires_millis),
             self.text
         )

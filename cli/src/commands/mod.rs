@@ -139,7 +139,7 @@ pub async fn run(context: &Context, command: Command) -> Result<(), Failure> {
             SecurityGroup::Check(command) => security::run(context, command).await,
             SecurityGroup::Audit(command) => audit::run(context, command).await,
             SecurityGroup::Key(command) => key::run(context, command).await,
-            SecurityGroup::Pki(command) => pki::run(context, command),
+            SecurityGroup::Pki(command) => pki::run(context, command).await,
         },
         Command::Explain { subject } => explain::run(context, subject).await,
         Command::Dev(args) => dev::run(context, args).await,

@@ -4,12 +4,12 @@
 //!
 //! Each update reads the policy, edits it, and replaces exactly the version that it read.
 
-use std::{collections::BTreeMap, fs};
+use std::{collections::BTreeMap, fs, time::Duration};
 
 use pacsvault_cli_args::access as args;
 use pacsvault_client::Client;
 use pacsvault_model::{
-    catalog::{access::differences, command::GovernanceCommand},
+    catalog::{access::differences, command::GovernanceCommand, hosts::describe_holder},
     policy::Policy,
     wire::v1,
 };
@@ -20,6 +20,7 @@ use super::shared::{
     destructive::execute_or_request_approval, retention_status::retention_request,
 };
 use crate::{
+    commands::host,
     context::Context,
     failure::Failure,
     output::{
@@ -27,10 +28,25 @@ use crate::{
     },
 };
 
+const RESET_TOKEN_VALIDITY: Duration = Duration::from_secs(86_400);
+
 pub async fn run(context: &Context, command: args::Policy) -> Result<(), Failure> {
     let client = context.connect()?;
-    if let args::Policy::Reset { shares, admin } = command {
-        pacsvault_admin::keyring::reset_policy(&client, &shares, admin).await?;
+    if let args::Policy::Reset {
+        shares,
+        mut admin,
+        enroll,
+    } = command
+    {
+        admin.extend(enroll.iter().map(describe_holder));
+        let tokens = if enroll.is_empty() {
+            Vec::new()
+        } else {
+            host::create_tokens(&client, enroll, RESET_TOKEN_VALIDITY).await?
+        };
+        let records = tokens.iter().map(|token| token.record.clone()).collect();
+        pacsvault_admin::keyring::reset_policy(&client, &shares, admin, records).await?;
+        tokens.iter().for_each(|token| context.out.print(token));
         return report_done(
             context.out,
             "Replaced the access administrators. Review the policy with `pacsvault access policy show`.",

@@ -174,6 +174,7 @@ pub mod tests {
             cluster: ClusterId([5; 16]),
             version: LayoutVersion(44),
             cluster_version: 1,
+            key_generation: 0,
             nodes: nodes.into_iter().map(|node| (node.id, node)).collect(),
             volumes: volumes
                 .into_iter()

@@ -111,6 +111,7 @@ fn layout(cluster: ClusterId, address: &str) -> Layout {
         cluster,
         version: LayoutVersion(3),
         cluster_version: 1,
+        key_generation: 0,
         nodes: BTreeMap::from([(node.id, node)]),
         volumes: volumes.map(|volume| (volume.id, volume)).collect(),
         default_profile: standard.name.clone(),

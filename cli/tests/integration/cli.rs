@@ -158,11 +158,15 @@ fn expiring_certificate_is_reported_until_renewed_under_a_new_ca() {
         ),
         "{warnings}"
     );
-    let rotation_output = run(&["security", "pki", "rotate-ca", "old", "new"]);
-    assert!(
-        rotation_output.contains("cat new/ca.pem old/ca.pem"),
-        "{rotation_output}"
-    );
+    run(&[
+        "security",
+        "pki",
+        "init",
+        "new",
+        "--replace",
+        "--ca-dir",
+        "old",
+    ]);
     run(&[
         "security",
         "pki",
@@ -555,7 +559,7 @@ fn keyring_is_recovered_from_exported_shares() {
     ))
     .expect("one JSON object");
     assert!(
-        status["exported"].is_string() && status["active_generation"] == 1,
+        status["exported"].is_string() && status["generations"][0]["number"] == 1,
         "{status}"
     );
     std::fs::remove_file(dir.path().join("pki/recovery.key")).expect("the root key exists");
@@ -592,10 +596,7 @@ fn keyring_is_recovered_from_exported_shares() {
         original_secrets,
         "the recovered keys must match the original keys"
     );
-    assert!(
-        run_ok("security key rotate --activate-after 1s --keyring pki/keyring.toml")
-            .contains("generation 2")
-    );
+    assert!(run_ok("security key rotate --keyring pki/keyring.toml").contains("generation 2"));
     assert!(secrets(keyring()).contains("number = 2"));
 }
 

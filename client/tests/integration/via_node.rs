@@ -104,6 +104,7 @@ fn layout(cluster: ClusterId, address: &str) -> Layout {
         cluster,
         version: LayoutVersion(3),
         cluster_version: 1,
+        key_generation: 0,
         nodes: nodes.map(|node| (node.id, node)).collect(),
         volumes: volumes.map(|volume| (volume.id, volume)).collect(),
         default_profile: standard.name.clone(),

@@ -205,9 +205,9 @@ pub fn rule(command: &Command) -> CommandRule<'_> {
         Command::SetNodeState { .. } | Command::SetVolumeState { .. } => {
             (LEADER_ONLY, One(Permission::CONTROL, Cluster))
         }
-        Command::Relocate(_) | Command::ReportCorruption { .. } => {
-            (NODES, One(Permission::OPERATE, Cluster))
-        }
+        Command::Relocate(_)
+        | Command::ReportCorruption { .. }
+        | Command::ActivateKeyGeneration(_) => (NODES, One(Permission::OPERATE, Cluster)),
         Command::Activate { .. }
         | Command::Quarantine { .. }
         | Command::RecordUsage { .. }
@@ -246,7 +246,9 @@ fn governance_rule(command: &GovernanceCommand) -> CommandRule<'_> {
         GovernanceCommand::SetPolicy(_) => {
             (DirectToLeader, One(Permission::ADMINISTER_ACCESS, Cluster))
         }
-        GovernanceCommand::Host(v1::host_command::Kind::Redeem(_)) => (CreatedByNode, Internal),
+        GovernanceCommand::Host(
+            v1::host_command::Kind::Redeem(_) | v1::host_command::Kind::Confirm(_),
+        ) => (CreatedByNode, Internal),
         GovernanceCommand::Host(_) => (
             DirectToLeader,
             One(Permission::ADMINISTER_ACCESS.for_action("enroll"), Cluster),

@@ -279,6 +279,7 @@ impl CatalogClient {
             .invoke(member, freshness, self.options.catalog_deadline)
             .await
         {
+            self.options.keys.activate(layout.key_generation);
             self.state().cache_layout(layout, self.env.now());
         }
     }

@@ -309,6 +309,7 @@ impl Cluster {
         freshness: Freshness,
     ) -> Result<Arc<Layout>, RequestError> {
         let layout = self.catalog.call(freshness).await?;
+        self.options.keys.activate(layout.key_generation);
         Ok(self.state().cache_layout(layout, self.env.now()))
     }
 

@@ -278,7 +278,6 @@ impl Upload {
             ));
         }
         let encryptor = cluster.options.keys.for_write()?.begin_write(
-            cluster.env.wall(),
             &self.header.key,
             self.write_id,
             &self.header.attributes,

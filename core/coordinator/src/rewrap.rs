@@ -13,7 +13,6 @@ use std::time::Duration;
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
     catalog::{Command, command::Rewrap, query::OutdatedItem},
-    ids::WallMillis,
     wire::v1,
 };
 use pacsvault_ports::peer::{FindOutdated, RequestError};
@@ -41,7 +40,7 @@ pub(crate) async fn rewrap_after_rotations(committer: Committer, is_leader: impl
         let Ok(keyring) = committer.cluster.options.keys.for_write() else {
             continue;
         };
-        let active = keyring.active_generation(env.wall());
+        let active = keyring.active_generation();
         // Nothing can be outdated before the first rotation.
         if active <= 1 || !is_leader() {
             completed_generation = None;
@@ -89,7 +88,7 @@ pub(crate) async fn rewrap(committer: &Committer) -> Result<u64, RequestError> {
     let env = &committer.cluster.env;
     let mut page_token = Vec::new();
     let mut count = 0;
-    let active = keyring.active_generation(env.wall());
+    let active = keyring.active_generation();
     loop {
         let started_at = env.now().0;
         let page = committer
@@ -103,7 +102,7 @@ pub(crate) async fn rewrap(committer: &Committer) -> Result<u64, RequestError> {
         let commands: Vec<Command> = page
             .items
             .iter()
-            .filter_map(|old| rewrap_command(&keyring, env.wall(), old))
+            .filter_map(|old| rewrap_command(&keyring, old))
             .collect();
         count += commands.len() as u64;
         if !commands.is_empty() {
@@ -119,8 +118,8 @@ pub(crate) async fn rewrap(committer: &Committer) -> Result<u64, RequestError> {
 }
 
 /// Returns the command that re-encrypts `old` with the active key generation.
-fn rewrap_command(keyring: &Keyring, now: WallMillis, old: &OutdatedItem) -> Option<Command> {
-    let after = keyring.rewrap(now, old).unwrap_or_else(|error| {
+fn rewrap_command(keyring: &Keyring, old: &OutdatedItem) -> Option<Command> {
+    let after = keyring.rewrap(old).unwrap_or_else(|error| {
         tracing::warn!(what = ?old.item, %error, "cannot rewrap a data key");
         None
     })?;

@@ -4,6 +4,9 @@
 //! The encryption key of a bundle is derived from the root key. The recovery shares are therefore
 //! sufficient to decrypt a bundle, and there is no additional secret to keep.
 //!
+//! The updates that hosts receive are bundles too, but their key is derived from the naming keys.
+//! Only a host that already has a keyring for the same tenants can read one.
+//!
 //! # Format
 //!
 //! A bundle is a text file with the header line `pacsvault-bundle-1 CLUSTER`, followed by lines of
@@ -23,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use crate::{
-    Error, Keyring, RootKey,
+    Error, Keyring, RootKey, Secret,
     file::Secrets,
     hex,
     message::{decrypt, encrypt},
@@ -86,18 +89,9 @@ impl Bundle {
     /// Returns [`Error::RootKeyMismatch`] if the keyring was not derived from `root`.
     pub fn encrypt(&self, root: &RootKey) -> Result<String, Error> {
         // This call only checks that `root` matches the keyring.
-        self.keyring
-            .clone()
-            .with_generations(root, 1, WallMillis(0))?;
+        self.keyring.clone().with_generations(root, 1)?;
         let cluster = self.keyring.cluster;
-        let exported_millis = self.keyring.exported_at.map(|at| at.0);
-        let payload = BundlePayload {
-            exported_millis,
-            secrets: Secrets::from(&self.keyring),
-            files: self.files.clone(),
-        };
-        let text = Zeroizing::new(toml::to_string(&payload).map_err(|_| Error::DecryptionFailed)?);
-        let encrypted = encrypt(&root.0.derive("bundle", &[]), &cluster.0, text.as_bytes());
+        let encrypted = self.encrypt_with(&root.0.derive("bundle", &[]))?;
         let lines: Vec<String> = encrypted.chunks(LINE_BYTES).map(hex::encode).collect();
         Ok(format!(
             "Encrypted backup of the keys and certificates of a pacsvault cluster. To restore it \
@@ -115,11 +109,48 @@ impl Bundle {
     /// different root key.
     pub fn decrypt(text: &str, root: &RootKey) -> Result<Self, Error> {
         let (cluster, encrypted) = parse_envelope(text).ok_or(Error::DecryptionFailed)?;
-        let text = Zeroizing::new(decrypt(
-            &root.0.derive("bundle", &[]),
-            &cluster.0,
-            &encrypted,
-        )?);
+        Self::decrypt_with(&root.0.derive("bundle", &[]), cluster, &encrypted)
+    }
+
+    /// Encrypts the bundle for the hosts whose keyrings cover the same tenants.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the bundle cannot be serialized.
+    pub fn encrypt_update(&self) -> Result<Vec<u8>, Error> {
+        self.encrypt_with(&self.keyring.naming_keys.derive("update"))
+    }
+
+    /// Decrypts the output of [`Bundle::encrypt_update`] on the host that has `keyring`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::DecryptionFailed`] if the update is corrupt or is for other tenants, and
+    /// [`Error::ForeignRootKey`] if the root key has not signed its generations.
+    pub fn decrypt_update(encrypted: &[u8], keyring: &Keyring) -> Result<Self, Error> {
+        let key = keyring.naming_keys.derive("update");
+        let update = Self::decrypt_with(&key, keyring.cluster, encrypted)?;
+        if update.keyring.root_public_key != keyring.root_public_key
+            || update.keyring.naming_keys != keyring.naming_keys
+            || update.keyring.find_forged_generation().is_some()
+        {
+            return Err(Error::ForeignRootKey);
+        }
+        Ok(update)
+    }
+
+    fn encrypt_with(&self, key: &Secret) -> Result<Vec<u8>, Error> {
+        let payload = BundlePayload {
+            exported_millis: self.keyring.exported_at.map(|at| at.0),
+            secrets: Secrets::from(&self.keyring),
+            files: self.files.clone(),
+        };
+        let text = Zeroizing::new(toml::to_string(&payload).map_err(|_| Error::DecryptionFailed)?);
+        Ok(encrypt(key, &self.keyring.cluster.0, text.as_bytes()))
+    }
+
+    fn decrypt_with(key: &Secret, cluster: ClusterId, encrypted: &[u8]) -> Result<Self, Error> {
+        let text = Zeroizing::new(decrypt(key, &cluster.0, encrypted)?);
         let payload = std::str::from_utf8(&text)
             .ok()
             .and_then(|text| toml::from_str::<BundlePayload>(text).ok());

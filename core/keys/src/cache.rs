@@ -42,6 +42,8 @@ const TOLERATED_RELOAD_FAILURES: u32 = 2;
 struct CacheState {
     keyring: Option<Arc<Keyring>>,
     pinned_key: Option<PublicKey>,
+    /// The highest argument of [`Keys::activate`].
+    activated: u32,
     /// Whether the file ends before the newest generation of `keyring`, which means that an older
     /// file was restored.
     is_file_outdated: bool,
@@ -197,6 +199,19 @@ impl Keys {
         }
     }
 
+    /// Lets new data use the generations up to `number`, which every host has.
+    pub fn activate(&self, number: u32) {
+        if self.state.read().activated >= number {
+            return;
+        }
+        let mut state = self.state.write();
+        let activated = number.max(state.activated);
+        state.activated = activated;
+        if let Some(keyring) = &mut state.keyring {
+            Arc::make_mut(keyring).activated = activated;
+        }
+    }
+
     /// Reloads the keyring file. Blocks until the provider, if there is one, has responded.
     pub fn reload(&self, cluster: ClusterId, now: WallMillis) {
         let Some(path) = &self.path else { return };
@@ -208,15 +223,15 @@ impl Keys {
         });
         match loaded {
             Err(Error::Read { .. }) if self.is_optional && state.keyring.is_none() => {}
-            Ok(keyring) => {
-                let newest = |keyring: &Keyring| keyring.generations.keys().next_back().copied();
-                state.is_file_outdated =
-                    newest(&keyring) < state.keyring.as_deref().and_then(newest);
+            Ok(mut keyring) => {
+                keyring.activated = state.activated;
+                let newest = keyring.newest_generation();
+                state.is_file_outdated = state
+                    .keyring
+                    .as_ref()
+                    .is_some_and(|cached| newest < cached.newest_generation());
                 if !state.is_file_outdated && state.keyring.as_deref() != Some(&keyring) {
-                    tracing::info!(
-                        newest = keyring.generations.keys().next_back(),
-                        "keyring loaded"
-                    );
+                    tracing::info!(newest, "keyring loaded");
                     state.keyring = Some(Arc::new(keyring));
                 }
                 state.reload_failures = None;
@@ -495,7 +510,7 @@ mod tests {
         let (_dir, path) = saved_keyring();
         let keys = Keys::load(&path, CLUSTER, WallMillis(0)).expect("load the keyring");
         let mut later = initial_keyring()
-            .with_generations(&RootKey::new([1; 32]), 2, minutes(1))
+            .with_generations(&RootKey::new([1; 32]), 2)
             .expect("the root key matches");
         later.generations.remove(&1);
         save(&path, later.clone());
@@ -507,13 +522,15 @@ mod tests {
     fn outdated_file_does_not_replace_rotated_keyring() {
         let (_dir, path) = saved_keyring();
         let keys = Keys::load(&path, CLUSTER, WallMillis(0)).expect("load the keyring");
-        let rotated = initial_keyring().with_generations(&RootKey::new([1; 32]), 2, minutes(1));
+        let rotated = initial_keyring().with_generations(&RootKey::new([1; 32]), 2);
         save(&path, rotated.expect("the root key matches"));
         keys.reload(CLUSTER, minutes(64));
+        assert_eq!(keys.for_write().expect("a keyring").active_generation(), 1);
+        keys.activate(2);
         save(&path, initial_keyring());
         keys.reload(CLUSTER, minutes(65));
         let cached = keys.for_write().expect("writes continue");
-        assert_eq!(cached.active_generation(minutes(65)), 2);
+        assert_eq!(cached.active_generation(), 2);
         assert!(keys.warnings()[0].message.contains("older"));
     }
 }

@@ -80,8 +80,6 @@ pub(crate) struct Secrets {
 #[derive(Serialize, Deserialize)]
 struct StoredGeneration {
     number: u32,
-    /// The time at which the generation becomes active, in milliseconds since the Unix epoch.
-    from_millis: u64,
     signature: String,
     /// The generation key, or the tenant keys.
     secret: StoredKeys,
@@ -136,7 +134,6 @@ impl From<&Keyring> for Secrets {
     fn from(keyring: &Keyring) -> Self {
         let to_stored = |(number, generation): (&u32, &Generation)| StoredGeneration {
             number: *number,
-            from_millis: generation.active_from.0,
             signature: hex::encode(&generation.signature),
             secret: StoredKeys::from(&generation.keys),
         };
@@ -162,7 +159,6 @@ impl Secrets {
                 Generation {
                     keys: stored.secret.parse()?,
                     signature: hex::decode(&stored.signature)?,
-                    active_from: WallMillis(stored.from_millis),
                 },
             ))
         };
@@ -181,6 +177,7 @@ impl Secrets {
             cluster,
             root_public_key: hex::decode(&self.root_public_key)?.try_into().ok()?,
             generations,
+            activated: 0,
             exported_at,
             naming_keys,
         })
@@ -444,7 +441,7 @@ mod tests {
         };
         for edited in [
             format!(
-                "{text}[[secrets.generations]]\nnumber = 4\nfrom_millis = 0\nsignature = ''\n\
+                "{text}[[secrets.generations]]\nnumber = 4\nsignature = ''\n\
                  secret = '{forged}'"
             ),
             text.replace("number = 3", "number = 4"),
@@ -463,7 +460,7 @@ mod tests {
         let root = RootKey::new([5; 32]);
         let keyring = Keyring::initial(ClusterId([7; 16]), &root);
         let mut keyring = keyring
-            .with_generations(&root, 3, WallMillis(9))
+            .with_generations(&root, 3)
             .expect("the root key matches");
         keyring.exported_at = Some(WallMillis(4));
         let file = KeyringFile {

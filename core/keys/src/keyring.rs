@@ -103,12 +103,11 @@ impl RootKey {
     }
 
     /// Generations are numbered from 1.
-    fn derive_generation(&self, number: u32, active_from: WallMillis) -> Generation {
+    fn derive_generation(&self, number: u32) -> Generation {
         let key = self.0.derive("generation", &number.to_be_bytes());
         Generation {
             signature: self.sign(&Statement::generation(number, &key, &self.naming_key())),
             keys: TenantKeys::All(key),
-            active_from,
         }
     }
 }
@@ -118,9 +117,6 @@ impl RootKey {
 pub struct Generation {
     pub(crate) keys: TenantKeys,
     pub(crate) signature: Vec<u8>,
-    /// The time from which new writes use this generation, unless a newer one is active. Every
-    /// process should have received the generation by then.
-    pub active_from: WallMillis,
 }
 
 /// The keys that a process needs to encrypt and decrypt a cluster's data.
@@ -131,6 +127,8 @@ pub struct Keyring {
     pub root_public_key: PublicKey,
     /// The generations by number. There is at least one.
     pub generations: BTreeMap<u32, Generation>,
+    /// The newest generation that the cluster has activated, or 0. It is not stored in the file.
+    pub activated: u32,
     /// The time at which the root key was split into recovery shares, or `None` if no export was
     /// recorded.
     pub exported_at: Option<WallMillis>,
@@ -176,11 +174,12 @@ fn shared_context(name: &SharedName) -> Vec<u8> {
 impl Keyring {
     /// Derives a cluster's initial keyring, which contains only generation 1.
     pub fn initial(cluster: ClusterId, root: &RootKey) -> Self {
-        let first = root.derive_generation(1, WallMillis(0));
+        let first = root.derive_generation(1);
         Self {
             cluster,
             root_public_key: signature::public_key(&root.0),
             generations: BTreeMap::from([(1, first)]),
+            activated: 0,
             exported_at: None,
             naming_keys: TenantKeys::All(root.naming_key()),
         }
@@ -197,7 +196,6 @@ impl Keyring {
             let restricted = Generation {
                 keys: generation.keys.restrict_to(tenants)?,
                 signature: generation.signature.clone(),
-                active_from: generation.active_from,
             };
             generations.insert(*number, restricted);
         }
@@ -205,6 +203,7 @@ impl Keyring {
             cluster: self.cluster,
             root_public_key: self.root_public_key,
             generations,
+            activated: self.activated,
             exported_at: self.exported_at,
             naming_keys: self.naming_keys.restrict_to(tenants)?,
         })
@@ -247,7 +246,7 @@ impl Keyring {
     }
 
     /// Describes the keyring for the health checks.
-    pub fn state(&self, now: WallMillis) -> v1::KeyringState {
+    pub fn state(&self) -> v1::KeyringState {
         // A restricted keyring has no cluster-wide key, so that of the default tenant is used.
         let tenant: Tenant = "main".parse().expect("the tenant name is valid");
         let fingerprint = self.naming_keys.key_of(&tenant).ok().map(|key| {
@@ -256,8 +255,8 @@ impl Keyring {
         });
         v1::KeyringState {
             oldest_generation: self.generations.keys().next().copied().unwrap_or(0),
-            active_generation: self.active_generation(now),
-            newest_generation: self.generations.keys().next_back().copied().unwrap_or(0),
+            active_generation: self.active_generation(),
+            newest_generation: self.newest_generation(),
             fingerprint,
         }
     }
@@ -273,19 +272,13 @@ impl Keyring {
             .try_for_each(|number| self.generation(number).map(drop))
     }
 
-    /// Adds every missing generation between the oldest one in the keyring and `newest`. The added
-    /// generations become active at `active_from`.
+    /// Adds every missing generation between the oldest one in the keyring and `newest`.
     ///
     /// # Errors
     ///
     /// Returns [`Error::RootKeyMismatch`] if the keyring was not derived from `root`, and
     /// [`Error::Restricted`] if it is restricted.
-    pub fn with_generations(
-        mut self,
-        root: &RootKey,
-        newest: u32,
-        active_from: WallMillis,
-    ) -> Result<Self, Error> {
+    pub fn with_generations(mut self, root: &RootKey, newest: u32) -> Result<Self, Error> {
         if root.naming_key() != *self.naming_keys.parent()?
             || signature::public_key(&root.0) != self.root_public_key
         {
@@ -294,19 +287,29 @@ impl Keyring {
         for number in self.generations.keys().next().copied().unwrap_or(1)..=newest {
             self.generations
                 .entry(number)
-                .or_insert_with(|| root.derive_generation(number, active_from));
+                .or_insert_with(|| root.derive_generation(number));
         }
         Ok(self)
     }
 
-    /// Returns the newest generation that is active at `now`, or the oldest generation if none is
-    /// active yet.
-    pub fn active_generation(&self, now: WallMillis) -> u32 {
-        let active = self
-            .generations
-            .iter()
-            .rev()
-            .find(|(_, generation)| generation.active_from <= now);
+    /// Adds the generations of `other`, and removes those before `oldest`, except the newest one.
+    /// Both keyrings must have the same naming keys.
+    pub fn merge(&mut self, other: Self, oldest: u32) {
+        for (number, generation) in other.generations {
+            self.generations.entry(number).or_insert(generation);
+        }
+        let oldest = oldest.min(self.newest_generation());
+        self.generations.retain(|number, _| *number >= oldest);
+    }
+
+    pub fn newest_generation(&self) -> u32 {
+        self.generations.keys().next_back().copied().unwrap_or(0)
+    }
+
+    /// Returns the generation that encrypts new data: the newest one that has been activated, or
+    /// else the oldest one.
+    pub fn active_generation(&self) -> u32 {
+        let active = self.generations.range(..=self.activated).next_back();
         active
             .or(self.generations.first_key_value())
             .map_or(0, |(number, _)| *number)
@@ -317,7 +320,7 @@ impl Keyring {
             .get(&number)
             .ok_or_else(|| Error::MissingGeneration {
                 number,
-                newest: self.generations.keys().next_back().copied().unwrap_or(0),
+                newest: self.newest_generation(),
             })
     }
 
@@ -404,15 +407,14 @@ impl Keyring {
     /// [`Error::MissingTenant`] if the keyring lacks the object's tenant.
     pub fn begin_write(
         &self,
-        now: WallMillis,
         key: &ObjectKey,
         write_id: WriteId,
         attributes: &[Attribute],
         data_key: [u8; 32],
     ) -> Result<WriteEncryptor, Error> {
-        let attributes = WriteAttributes::new(self, now, key, attributes)?;
+        let attributes = WriteAttributes::new(self, key, attributes)?;
         let catalog_key = self.catalog_key(key)?;
-        WriteEncryptor::new(self, now, catalog_key, write_id, attributes, data_key)
+        WriteEncryptor::new(self, catalog_key, write_id, attributes, data_key)
     }
 
     /// Unwraps the data key of a version. `key` is the object's catalog key.
@@ -687,14 +689,8 @@ impl Keyring {
     /// # Errors
     ///
     /// Returns [`Error::MissingTenant`] if the keyring lacks the tenant.
-    pub fn encrypt_secret(
-        &self,
-        now: WallMillis,
-        tenant: &Tenant,
-        id: &str,
-        secret: &str,
-    ) -> Result<String, Error> {
-        let number = self.active_generation(now);
+    pub fn encrypt_secret(&self, tenant: &Tenant, id: &str, secret: &str) -> Result<String, Error> {
+        let number = self.active_generation();
         let key = self.access_key_secret_key(number, tenant, id)?;
         let encrypted = encrypt(&key, &[], secret.as_bytes());
         Ok(hex::encode(
@@ -744,8 +740,8 @@ impl Keyring {
     /// # Errors
     ///
     /// Returns [`Error::Restricted`] unless the keyring is complete.
-    pub fn search_key(&self, now: WallMillis, node: &[u8]) -> Result<(u32, Secret), Error> {
-        let number = self.active_generation(now);
+    pub fn search_key(&self, node: &[u8]) -> Result<(u32, Secret), Error> {
+        let number = self.active_generation();
         let generation_key = self.generation(number)?.keys.parent()?;
         Ok((number, generation_key.derive("search", node)))
     }
@@ -759,8 +755,8 @@ impl Keyring {
     ///
     /// Returns [`Error::MissingGeneration`], [`Error::MissingTenant`] or
     /// [`Error::DecryptionFailed`].
-    pub fn rewrap(&self, now: WallMillis, outdated: &OutdatedItem) -> Result<Option<Bytes>, Error> {
-        let active = self.active_generation(now);
+    pub fn rewrap(&self, outdated: &OutdatedItem) -> Result<Option<Bytes>, Error> {
+        let active = self.active_generation();
         if generation(&outdated.encrypted) >= active {
             return Ok(None);
         }
@@ -840,7 +836,6 @@ fn has_instance_uid(key: &ObjectKey, uid: &str) -> bool {
 impl WriteAttributes {
     pub(crate) fn new(
         keyring: &Keyring,
-        now: WallMillis,
         key: &ObjectKey,
         attributes: &[Attribute],
     ) -> Result<Self, Error> {
@@ -860,7 +855,7 @@ impl WriteAttributes {
         if length > limit {
             return Err(Error::AttributesTooLong { length, limit });
         }
-        let generation_number = keyring.active_generation(now);
+        let generation_number = keyring.active_generation();
         let [study, series, instance_attributes] = split_by_level(key, attributes);
         let encrypt_shared = |attributes: Vec<Attribute>| match key.study() {
             Some(study) if !attributes.is_empty() => {
@@ -901,14 +896,13 @@ impl WriteAttributes {
 impl WriteEncryptor {
     pub(crate) fn new(
         keyring: &Keyring,
-        now: WallMillis,
         catalog_key: ObjectKey,
         write_id: WriteId,
         attributes: WriteAttributes,
         data_key: [u8; 32],
     ) -> Result<Self, Error> {
         let wrapped_key = keyring.encrypt_for_tenant(
-            keyring.active_generation(now),
+            keyring.active_generation(),
             &catalog_key.tenant,
             &data_key_context(&catalog_key, write_id),
             &data_key,

@@ -47,6 +47,7 @@ mod secret;
 pub mod shares;
 pub mod signature;
 mod tenant_keys;
+mod trust;
 
 pub use cache::Keys;
 pub use content::{ContentKey, StripeKey};
@@ -55,3 +56,4 @@ pub use file::KeyringFile;
 pub use keyring::{Keyring, RootKey, WriteEncryptor};
 pub use provider::Provider;
 pub use secret::Secret;
+pub use trust::SignedTrust;

@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use pacsvault_model::{
     catalog::{CommitRecord, command::Attribute},
-    ids::{Collection, Digest, ObjectKey, Tenant, WallMillis, WriteId},
+    ids::{Collection, Digest, ObjectKey, Tenant, WriteId},
     pack::{self, PackExtent},
 };
 
@@ -48,15 +48,14 @@ pub struct MemberMetadata {
 /// Returns [`Error::MissingTenant`] if the keyring lacks the tenant.
 pub fn begin_pack(
     keyring: &Keyring,
-    now: WallMillis,
     tenant: &Tenant,
     collection: &Collection,
     write_id: WriteId,
     data_key: [u8; 32],
 ) -> Result<WriteEncryptor, Error> {
     let key = pack::pack_key(tenant, collection, write_id);
-    let attributes = WriteAttributes::new(keyring, now, &key, &[])?;
-    WriteEncryptor::new(keyring, now, key, write_id, attributes, data_key)
+    let attributes = WriteAttributes::new(keyring, &key, &[])?;
+    WriteEncryptor::new(keyring, key, write_id, attributes, data_key)
 }
 
 /// Returns the details that the version `source` has when it is stored at `extent` in the pack with
@@ -91,11 +90,10 @@ pub fn member_details(
 /// Returns the errors of [`Keyring::begin_write`].
 pub fn new_member(
     keyring: &Keyring,
-    now: WallMillis,
     pack_key: &ContentKey,
     member: &NewMember<'_>,
 ) -> Result<MemberMetadata, Error> {
-    let attributes = WriteAttributes::new(keyring, now, member.key, member.attributes)?;
+    let attributes = WriteAttributes::new(keyring, member.key, member.attributes)?;
     let tenant_naming_key = keyring.naming_keys.key_of(&member.key.tenant)?;
     let context = MemberContext {
         pack_key,

@@ -28,7 +28,7 @@ use pacsvault_model::{checksum::crc32c, ids::ClusterId};
 
 use crate::{Error, RootKey, hex, secret::Secret};
 
-const SHARE_PREFIX: &str = "pacsvault-share-1";
+pub const SHARE_PREFIX: &str = "pacsvault-share-1";
 /// The length of the fingerprint that identifies the cluster and the root key of a share.
 const FINGERPRINT_BYTES: usize = 8;
 /// The length of a Shamir share: its x-coordinate and one y-coordinate for each byte of the key.

@@ -1,10 +1,14 @@
-//! Signatures of the root key, which authenticate key generations and policy resets.
+//! Signatures of the root key, which authenticate key generations, CAs and policy resets.
 //!
 //! The signing key is derived from the root key, so no running process has it. A keyring names the
 //! public key, and the catalog pins it (see [`Keys::pin`](crate::Keys::pin)).
 
 use aws_lc_rs::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
-use pacsvault_model::{ids::ClusterId, wire::v1};
+use pacsvault_model::{
+    ids::{ClusterId, Digest},
+    wire::v1,
+};
+use prost::Message;
 use zeroize::Zeroizing;
 
 use crate::Secret;
@@ -33,6 +37,22 @@ impl Statement {
             &reset.signed_millis.to_be_bytes(),
             // A valid subject cannot contain the separator.
             reset.administrators.join("\n").as_bytes(),
+            b"\0",
+            &Vec::from_iter(
+                reset
+                    .tokens
+                    .iter()
+                    .flat_map(Message::encode_length_delimited_to_vec),
+            ),
+        ])
+    }
+
+    pub(crate) fn trust(trusted: &str, record: &v1::TrustRecord) -> Self {
+        Self::new(&[
+            b"trust",
+            &record.serial.to_be_bytes(),
+            &Digest::of(trusted.as_bytes()).0,
+            record.former.as_bytes(),
         ])
     }
 

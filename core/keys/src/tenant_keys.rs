@@ -37,6 +37,16 @@ impl TenantKeys {
         }
     }
 
+    /// Derives a key that only a holder of all these keys can compute.
+    pub(crate) fn derive(&self, purpose: &str) -> Secret {
+        match self {
+            Self::All(parent) => parent.derive(purpose, &[]),
+            Self::Named(keys) => keys.values().fold(Secret::new([0; 32]), |derived, key| {
+                key.derive(purpose, derived.expose())
+            }),
+        }
+    }
+
     /// Returns the tenants that have a key, or `None` if every tenant has one.
     pub(crate) fn tenants(&self) -> Option<Vec<&Tenant>> {
         match self {

@@ -13,14 +13,17 @@
 use std::{fmt, fs, path::Path, sync::Arc};
 
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair as _};
-use pacsvault_model::ids::{ClusterId, Date, WallMillis};
+use pacsvault_model::{
+    ids::{ClusterId, Date, WallMillis},
+    wire::v1,
+};
 use rustls::RootCertStore;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, TrustAnchor, UnixTime, pem::PemObject};
 use webpki::{EndEntityCert, KeyUsage};
 
 use crate::{
-    Error, Expiry, Identity, Role,
-    identity::{self, extract_public_key},
+    Error, Expiry, Identity, Role, endorsement,
+    identity::{self, extract_public_key, has_host_authority},
 };
 
 /// The paths of the PEM files that contain a process's credentials.
@@ -212,6 +215,7 @@ pub enum CertificateKind {
 const AUTHORITIES_MAX: usize = 8;
 
 /// The CAs of one cluster. A certificate of that cluster is trusted if any of them signed it.
+#[derive(Debug)]
 pub struct TrustStore {
     pub(crate) cluster: ClusterId,
     anchors: Vec<TrustAnchor<'static>>,
@@ -279,9 +283,7 @@ impl TrustStore {
         let (leaf, intermediates) = chain.split_first().ok_or(Error::NoCertificate)?;
         // Check the identity first, because a cluster mismatch is a more helpful error than an
         // unknown issuer.
-        let identity = Identity::from_certificate(leaf)?
-            .expect_cluster(self.cluster)?
-            .check_issuers(intermediates)?;
+        let identity = self.identify(leaf, intermediates, at)?;
         let to_error = |error: webpki::Error| match error {
             webpki::Error::CertExpired { .. } => Error::NotValidNow {
                 problem: "expired",
@@ -314,6 +316,46 @@ impl TrustStore {
             })
             .map_err(to_error)?;
         Ok(identity)
+    }
+
+    /// Returns the identity in `leaf`, if it belongs to this cluster and `intermediates` may certify
+    /// it. The caller must verify the path.
+    pub(crate) fn identify(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        at: WallMillis,
+    ) -> Result<Identity, Error> {
+        let identity = Identity::from_certificate(leaf)?.expect_cluster(self.cluster)?;
+        if !endorsement::is_required(identity.role) || !has_host_authority(intermediates) {
+            return Ok(identity);
+        }
+        let chain = [std::slice::from_ref(leaf), intermediates].concat();
+        let endorsed =
+            self.verify_endorsement(&endorsement::of_chain(&chain).unwrap_or_default(), at);
+        if endorsed.ok() != Some((identity.clone(), extract_public_key(leaf)?)) {
+            return Err(Error::Untrusted {
+                reason: format!("no operator has endorsed the key of {identity}"),
+            });
+        }
+        Ok(identity)
+    }
+
+    /// Returns the identity and the public key that `endorsement` proves. It stays valid after the
+    /// certificate of its first operator has expired.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a signature is invalid, or if no trusted CA has certified the first operator.
+    pub fn verify_endorsement(
+        &self,
+        endorsement: &v1::Endorsement,
+        at: WallMillis,
+    ) -> Result<(Identity, Vec<u8>), Error> {
+        let anchor = endorsement::to_chain(&endorsement.anchor);
+        let expiry = Expiry::of_chain(&anchor).filter(|_| !has_host_authority(&anchor));
+        let last_valid_at = expiry.ok_or(Error::NoCertificate)?.at.min(at);
+        endorsement::follow_links(endorsement, self.verify(&anchor, last_valid_at)?)
     }
 }
 

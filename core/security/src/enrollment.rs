@@ -6,7 +6,6 @@
 
 use std::sync::Arc;
 
-use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use pacsvault_model::{
     ids::{Digest, WallMillis},
@@ -26,6 +25,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem:
 pub use crate::identity::{Chain, parse_chain};
 use crate::{
     Credentials, Error, Role, Signer, TrustStore,
+    endorsement::{has_signed, signed_bytes, to_chain, token_key},
     identity::{extract_public_key, key_digest},
     pki::{HostAuthority, IssuedCertificate, random_bytes},
     tls::{config_error, provider, tls12_unsupported},
@@ -34,7 +34,6 @@ use crate::{
 /// The ALPN identifier that selects enrollment on a node's gRPC port.
 pub const ALPN: &[u8] = b"pacsvault-enroll/1";
 const TOKEN_PREFIX: &str = "pv1.";
-const SIGNATURE_DOMAIN: &[u8] = b"pacsvault join token v1\0";
 const CHECKSUM_BYTES: usize = 4;
 
 /// Generates a token with `terms`. Returns its text, and its record for the catalog.
@@ -50,7 +49,10 @@ pub fn create_token(
 ) -> Result<(String, v1::JoinTokenRecord), Error> {
     let secret = random_bytes::<16>()?;
     terms.secret_digest = Digest::of(&Digest::of(&secret).0).0.to_vec().into();
+    let seed = random_bytes::<32>()?;
+    terms.token_key = token_key(&seed).into();
     let token = v1::JoinToken {
+        seed: seed.to_vec().into(),
         secret: secret.to_vec().into(),
         authority: authority.0.to_vec().into(),
         role: terms.role,
@@ -66,7 +68,7 @@ pub fn create_token(
             .map(|der| der.to_vec().into())
             .collect(),
         terms: Some(terms),
-        host: None,
+        ..Default::default()
     };
     let mut bytes = token.encode_to_vec();
     bytes.extend_from_slice(&Digest::of(&bytes).0[..CHECKSUM_BYTES]);
@@ -93,20 +95,17 @@ pub fn parse_token(text: &str) -> Option<v1::JoinToken> {
 ///
 /// Fails if the signature is invalid or is not that of an operator.
 pub fn verify_token(
-    record: v1::JoinTokenRecord,
+    record: &v1::JoinTokenRecord,
     secret: &[u8],
     trust: &TrustStore,
     now: WallMillis,
 ) -> Result<(v1::JoinTerms, String), Error> {
-    let chain: Chain = record.chain.iter().map(|der| der.to_vec().into()).collect();
+    let chain = to_chain(&record.chain);
     let signer = trust.verify(&chain, now)?;
-    let terms = record.terms.unwrap_or_default();
-    let key = UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, extract_public_key(&chain[0])?);
+    let terms = record.terms.clone().unwrap_or_default();
     if signer.role != Role::Operator
         || terms.secret_digest != Digest::of(&Digest::of(secret).0).0[..]
-        || key
-            .verify(&signed_bytes(&terms), &record.signature)
-            .is_err()
+        || !has_signed(&extract_public_key(&chain[0])?, &terms, &record.signature)
     {
         return Err(Error::Untrusted {
             reason: "no operator has signed the join token".to_owned(),
@@ -153,10 +152,6 @@ pub fn client_config(
         .map_err(|error| config_error(&error))?;
     config.alpn_protocols = vec![ALPN.to_vec()];
     Ok(Arc::new(config))
-}
-
-fn signed_bytes(terms: &v1::JoinTerms) -> Vec<u8> {
-    [SIGNATURE_DOMAIN, &terms.encode_to_vec()].concat()
 }
 
 fn parse_key(pem: &str) -> Result<PrivateKeyDer<'static>, Error> {
@@ -241,43 +236,83 @@ impl ClientCertVerifier for KeyVerifier {
 mod tests {
     use std::time::Duration;
 
+    use v1::HostRole;
+
     use super::*;
-    use crate::{Authority, Identity, pki::generate_host_key};
+    use crate::{
+        Authority, Identity, endorsement,
+        pki::{CertificateRequest, generate_host_key},
+    };
 
     #[test]
-    fn host_ca_can_create_neither_an_administrator_nor_a_token() -> Result<(), Error> {
-        let dir = tempfile::tempdir().expect("a directory");
+    fn host_ca_creates_a_person_only_with_the_token_of_an_operator() -> Result<(), Error> {
         let now = pacsvault_runtime::wall_now();
         let root = Authority::generate(now)?;
-        root.create_host_authority(dir.path(), now)?;
-        let authority = HostAuthority::open(&dir.path().join("ca.pem"))?;
-        let host = generate_host_key("10.0.0.1")?;
-        for role in Role::ALL {
-            let identity = Identity::new(root.cluster(), role, "forged")?;
+        let authority = root.generate_host_authority(now)?;
+        let load =
+            |chain: &str, key: &str| Credentials::from_pem(root.certificate_pem(), chain, key, now);
+        // Certifies a new key as `subject`, with a token of `creator` for `bob` in `role`. A thief
+        // has the catalog's record of the token, and the signature of the genuine key.
+        let enroll = |creator: &Credentials, role: HostRole, subject: (Role, &str), is_thief| {
+            let terms = v1::JoinTerms {
+                role: role.into(),
+                name: "bob".to_owned(),
+                ..Default::default()
+            };
+            let (text, record) = create_token(creator, terms, Digest::of(b""), Vec::new())?;
+            let token = parse_token(&text).expect("a complete token");
+            let holder = generate_host_key(None)?;
+            let request = parse_chain(&holder.certificate_pem)?.remove(0);
+            let key = extract_public_key(&request)?;
+            let signature = endorsement::sign_key(&token, if is_thief { b"other" } else { &key });
             let chain = authority.certify(
-                &identity,
-                &parse_chain(&host.certificate_pem)?[0],
+                &Identity::new(root.cluster(), subject.0, subject.1)?,
+                &request,
+                endorsement::of_holder(&record, &key, &signature).as_ref(),
                 now,
                 Duration::from_secs(60),
             )?;
-            let credentials =
-                Credentials::from_pem(root.certificate_pem(), &chain, &host.key_pem, now);
-            assert_eq!(
-                credentials.is_ok(),
-                matches!(role, Role::Node | Role::Gateway),
-                "{role}"
+            load(&chain, &holder.key_pem)
+        };
+        let first = root.certify(&CertificateRequest {
+            role: Role::Operator,
+            name: "admin",
+            hosts: &[],
+            now,
+            days: 1,
+        })?;
+        let first = load(&first.certificate_pem, &first.key_pem)?;
+        let bob = (Role::Operator, "bob");
+        let second = enroll(&first, HostRole::Operator, bob, false)?;
+        let auditor = enroll(&second, HostRole::Auditor, (Role::Auditor, "bob"), false)?;
+        let node = enroll(&first, HostRole::Node, (Role::Node, "any"), true)?;
+        for (attack, creator, role, subject, is_thief) in [
+            ("stolen token", &first, HostRole::Operator, bob, true),
+            (
+                "other name",
+                &first,
+                HostRole::Operator,
+                (Role::Operator, "admin"),
+                false,
+            ),
+            ("other role", &first, HostRole::Backup, bob, false),
+            (
+                "token of an auditor",
+                &auditor,
+                HostRole::Operator,
+                bob,
+                false,
+            ),
+            ("token of a node", &node, HostRole::Operator, bob, false),
+        ] {
+            assert!(
+                enroll(creator, role, subject, is_thief).is_err(),
+                "{attack}"
             );
-            if let Ok(credentials) = credentials {
-                let (text, record) = create_token(
-                    &credentials,
-                    v1::JoinTerms::default(),
-                    Digest::of(b""),
-                    Vec::new(),
-                )?;
-                let token = parse_token(&text).expect("a complete token");
-                assert!(verify_token(record, &token.secret, credentials.trust(), now).is_err());
-            }
         }
+        let (text, record) = create_token(&node, Default::default(), Digest::of(b""), Vec::new())?;
+        let token = parse_token(&text).expect("a complete token");
+        assert!(verify_token(&record, &token.secret, node.trust(), now).is_err());
         Ok(())
     }
 }

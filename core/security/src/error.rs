@@ -104,7 +104,7 @@ pub enum Error {
     /// The `ca.pem` in a directory contains no certificate that matches its `ca.key`.
     #[error(
         "ca.key and ca.pem in {dir} belong to different CAs; if the CA was rotated with \
-         `pacsvault security pki rotate-ca`, specify the directory of the new CA"
+         `pacsvault security pki init --replace`, specify the directory of the new CA"
     )]
     CaKeyMismatch { dir: PathBuf },
     /// A name, host or validity period cannot be used in a certificate.

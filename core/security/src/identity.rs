@@ -27,8 +27,8 @@ use x509_parser::{
 use crate::Error;
 
 const SCHEME: &str = "pacsvault://";
-/// Marks an intermediate CA that is valid only for nodes and gateways. X.509 name constraints cannot
-/// express that, because they do not cover the path of a URI.
+/// Marks an intermediate CA that is valid only for nodes, gateways and endorsed keys. X.509 name
+/// constraints cannot express that, because they do not cover the path of a URI.
 pub(crate) const HOST_AUTHORITY_URI: &str = "pacsvault://host-ca";
 
 /// The cluster, role and name that a certificate states.
@@ -111,16 +111,6 @@ impl Identity {
                 found: self.cluster,
             })
         }
-    }
-
-    /// Rejects an identity that one of `intermediates` may not certify.
-    pub(crate) fn check_issuers(self, intermediates: &[CertificateDer<'_>]) -> Result<Self, Error> {
-        if matches!(self.role, Role::Node | Role::Gateway) || !has_host_authority(intermediates) {
-            return Ok(self);
-        }
-        Err(Error::Untrusted {
-            reason: format!("the host CA cannot certify {self}"),
-        })
     }
 
     fn parse(uri: &str) -> Result<Self, Error> {
@@ -232,6 +222,15 @@ fn pacsvault_uris(der: &[u8]) -> Result<Vec<String>, Error> {
     })
 }
 
+/// Returns the rest of the first URI in a certificate that starts with `prefix`.
+pub(crate) fn uri_with_prefix(der: &[u8], prefix: &str) -> Option<String> {
+    let uris = subject_alt_names(der, |name| match name {
+        GeneralName::URI(uri) => uri.strip_prefix(prefix).map(str::to_owned),
+        _ => None,
+    });
+    uris.ok()?.into_iter().next()
+}
+
 /// Applies `select` to each subject alternative name of a certificate and collects the results.
 fn subject_alt_names(
     der: &[u8],
@@ -258,7 +257,11 @@ fn subject_alt_names(
 }
 
 /// Returns the raw public key of a certificate. For P-256, this is an uncompressed point.
-pub(crate) fn extract_public_key(der: &[u8]) -> Result<Vec<u8>, Error> {
+///
+/// # Errors
+///
+/// Returns [`Error::Malformed`] if the certificate cannot be parsed.
+pub fn extract_public_key(der: &[u8]) -> Result<Vec<u8>, Error> {
     let malformed = |reason: String| Error::Malformed {
         what: "the certificate".to_owned(),
         reason,

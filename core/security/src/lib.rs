@@ -30,6 +30,7 @@
 pub mod checkpoint;
 pub mod client_certificate;
 pub mod credentials;
+pub mod endorsement;
 pub mod enrollment;
 mod error;
 pub mod expiry;

@@ -22,7 +22,10 @@ use std::{
 };
 
 use aws_lc_rs::rand::{SecureRandom, SystemRandom};
-use pacsvault_model::ids::{ClusterId, WallMillis};
+use pacsvault_model::{
+    ids::{ClusterId, WallMillis},
+    wire::v1,
+};
 use pacsvault_ports::crash;
 use pacsvault_runtime::files::IfExists;
 use rcgen::{
@@ -35,6 +38,7 @@ use rustls_pki_types::{CertificateDer, pem::PemObject};
 use crate::{
     Error, Expiry, Identity, Role,
     credentials::TrustStore,
+    endorsement,
     identity::{self, parse_chain},
 };
 
@@ -103,7 +107,12 @@ impl Authority {
         Self::generate_for(ClusterId(random_bytes()?), now)
     }
 
-    fn generate_for(cluster: ClusterId, now: WallMillis) -> Result<Self, Error> {
+    /// Generates a CA for an existing cluster in memory.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Crypto`] if key generation or signing fails.
+    pub fn generate_for(cluster: ClusterId, now: WallMillis) -> Result<Self, Error> {
         let key = generate_key()?;
         let mut params = base_params(now, AUTHORITY_DAYS)?;
         params
@@ -207,6 +216,11 @@ impl Authority {
         &self.certificate_pem
     }
 
+    /// Returns the private key in PEM format.
+    pub fn key_pem(&self) -> String {
+        self.key.serialize_pem()
+    }
+
     /// Generates a key and issues a certificate for it in memory.
     ///
     /// # Errors
@@ -241,6 +255,19 @@ impl Authority {
     ///
     /// Returns [`Error::Exists`], [`Error::WriteFile`] or [`Error::Crypto`].
     pub fn create_host_authority(&self, dir: &Path, now: WallMillis) -> Result<(), Error> {
+        let file = PemFile {
+            name: HOST_CA_FILE,
+            pem: &self.generate_host_authority(now)?.pem,
+        };
+        publish(dir, file, 0o600)
+    }
+
+    /// Generates a [`HostAuthority`] in memory.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Crypto`] if key generation or signing fails.
+    pub fn generate_host_authority(&self, now: WallMillis) -> Result<HostAuthority, Error> {
         let mut params = base_params(now, AUTHORITY_DAYS)?;
         params
             .distinguished_name
@@ -254,26 +281,7 @@ impl Authority {
         params.use_authority_key_identifier_extension = true;
         let key = generate_key()?;
         let pem = sign(&params, &key, &self.certificate_pem, &self.key)? + &key.serialize_pem();
-        publish(
-            dir,
-            PemFile {
-                name: HOST_CA_FILE,
-                pem: &pem,
-            },
-            0o600,
-        )
-    }
-
-    /// Returns whether this CA has certified `authority`.
-    pub fn has_certified(&self, authority: &HostAuthority, now: WallMillis) -> bool {
-        let verify_sample = || {
-            let identity = Identity::new(self.cluster, Role::Node, "sample")?;
-            let request = parse_chain(&generate_node_key(&identity, &[])?.certificate_pem)?;
-            let chain = authority.certify(&identity, &request[0], now, Duration::from_secs(60))?;
-            TrustStore::parse(&self.certificate_pem, CA_CERTIFICATE_FILE)?
-                .verify(&parse_chain(&chain)?, now)
-        };
-        verify_sample().is_ok()
+        Ok(HostAuthority { pem })
     }
 
     /// Issues a certificate and writes it to `dir` as `<role>-<name>.pem` and `<role>-<name>.key`.
@@ -345,7 +353,7 @@ impl Authority {
 }
 
 /// The intermediate CA with which storage nodes enroll hosts. Its certificates are valid only for
-/// nodes and gateways.
+/// nodes and gateways, unless they carry an [`endorsement`].
 pub struct HostAuthority {
     /// The certificate and the private key.
     pub pem: String,
@@ -364,6 +372,18 @@ impl HostAuthority {
         })
     }
 
+    /// Returns whether the CA certificate `ca_pem` has certified this host CA.
+    pub fn is_certified_by(&self, ca_pem: &str, now: WallMillis) -> bool {
+        let verify_sample = || {
+            let trust = TrustStore::parse(ca_pem, CA_CERTIFICATE_FILE)?;
+            let identity = Identity::new(trust.cluster(), Role::Node, "sample")?;
+            let request = parse_chain(&generate_host_key(None)?.certificate_pem)?;
+            let chain = self.certify(&identity, &request[0], None, now, Duration::from_secs(60))?;
+            trust.verify(&parse_chain(&chain)?, now)
+        };
+        verify_sample().is_ok()
+    }
+
     /// Returns a certificate chain in PEM format for the public key in `holder`.
     ///
     /// # Errors
@@ -373,11 +393,16 @@ impl HostAuthority {
         &self,
         identity: &Identity,
         holder: &CertificateDer<'_>,
+        endorsement: Option<&v1::Endorsement>,
         now: WallMillis,
         lifetime: Duration,
     ) -> Result<String, Error> {
         let step = "use the host CA";
         let mut params = member_params(base_params(now, 0)?, identity, &identity::hosts(holder)?)?;
+        if let Some(endorsement) = endorsement {
+            let uri = uri_san(endorsement::to_uri(endorsement))?;
+            params.subject_alt_names.push(uri);
+        }
         // The times of the renewal and of the warning are fractions of the whole validity.
         params.not_before = params.not_before.max(params.not_after - lifetime / 4);
         params.not_after += lifetime;
@@ -392,15 +417,15 @@ impl HostAuthority {
     }
 }
 
-/// Generates the key of a host at `address`, with a self-signed certificate that serves as its
-/// certificate request.
+/// Generates a key, with a self-signed certificate that serves as its certificate request. A server
+/// passes its `address`.
 ///
 /// # Errors
 ///
 /// Returns [`Error::InvalidParameter`] for an invalid address, or [`Error::Crypto`].
-pub fn generate_host_key(address: &str) -> Result<IssuedCertificate, Error> {
+pub fn generate_host_key(address: Option<&str>) -> Result<IssuedCertificate, Error> {
     let mut params = CertificateParams::default();
-    params.subject_alt_names = vec![host_san(address)?];
+    params.subject_alt_names = Vec::from_iter(address.map(host_san).transpose()?);
     generate_self_signed(&params)
 }
 
@@ -508,7 +533,7 @@ pub fn read_certificates(pem: &str, source_name: &str) -> Result<Vec<Certificate
 }
 
 /// Splits PEM text into its certificate blocks, without re-encoding them.
-fn split_pem_blocks(text: &str) -> impl Iterator<Item = &str> {
+pub fn split_pem_blocks(text: &str) -> impl Iterator<Item = &str> {
     const END: &str = "-----END CERTIFICATE-----";
     let blocks = text.split_inclusive(END);
     blocks.filter_map(|block| {

@@ -15,7 +15,7 @@
 
 use std::{fmt, sync::Arc};
 
-use pacsvault_model::ids::ClusterId;
+use pacsvault_model::ids::{ClusterId, WallMillis};
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, OtherError,
     RootCertStore, ServerConfig, SignatureScheme,
@@ -33,7 +33,7 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-use crate::{Credentials, Error, Identity, Role};
+use crate::{Credentials, Error, Identity, Role, TrustStore};
 
 /// The ALPN identifier of HTTP/2, the only supported application protocol.
 pub const ALPN_H2: &[u8] = b"h2";
@@ -66,7 +66,7 @@ pub fn server_config(credentials: &Credentials) -> Result<Arc<ServerConfig>, Err
             .map_err(|error| config_error(&error))?;
     let verifier = Arc::new(MemberVerifier {
         chain_verifier,
-        cluster: credentials.cluster(),
+        trust: credentials.trust().clone(),
     });
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])
@@ -242,7 +242,7 @@ impl fmt::Debug for NodeVerifier {
 #[derive(Debug)]
 struct MemberVerifier {
     chain_verifier: Arc<dyn ClientCertVerifier>,
-    cluster: ClusterId,
+    trust: Arc<TrustStore>,
 }
 
 impl ClientCertVerifier for MemberVerifier {
@@ -256,13 +256,8 @@ impl ClientCertVerifier for MemberVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        let identity = Identity::from_certificate(end_entity);
-        identity
-            .and_then(|identity| {
-                identity
-                    .expect_cluster(self.cluster)?
-                    .check_issuers(intermediates)
-            })
+        self.trust
+            .identify(end_entity, intermediates, WallMillis(now.as_secs() * 1000))
             .map_err(certificate_error)?;
         self.chain_verifier
             .verify_client_cert(end_entity, intermediates, now)

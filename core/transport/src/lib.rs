@@ -35,6 +35,7 @@ mod metadata;
 mod ok_to_stop;
 mod pacing;
 mod progress;
+pub mod renewal;
 mod request_body;
 pub mod server;
 pub mod signer;

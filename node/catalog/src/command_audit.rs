@@ -186,6 +186,9 @@ fn success_events(view: &dyn View, command: &Command) -> Result<Vec<AuditEvent<'
         }
         Command::Activate { version } => cluster_event("upgrade", version.to_string()),
         Command::SetOldestKeyGeneration(number) => cluster_event("retire-keys", number.to_string()),
+        Command::ActivateKeyGeneration(number) => {
+            cluster_event("activate-keys", number.to_string())
+        }
         Command::RetryQuarantined => cluster_event("retry-repair", String::new()),
         Command::SetPackingPaused(true) => cluster_event("pause-packing", String::new()),
         Command::SetPackingPaused(false) => cluster_event("resume-packing", String::new()),

@@ -2,11 +2,13 @@
 //!
 //! # Invariants
 //!
-//! A token admits one key under one name. Repeating its redemption has no effect.
+//! - A token admits one key under one name. Repeating its redemption has no effect.
+//! - The name of a person or a program is bound to another key only with two-person approval or in
+//!   a policy reset.
 
 use pacsvault_model::{
-    catalog::hosts::{describe, role_name},
-    ids::{Digest, NodeName, SiteName, Tenant, VolumeId},
+    catalog::hosts::{CLIENT_ROLES, describe, principal, role_name},
+    ids::{Digest, SiteName, Tenant, VolumeId},
     layout::{Node, NodeState},
     origin::Principal,
     policy::Policy,
@@ -46,18 +48,12 @@ pub(crate) fn apply(
             delete_tokens(txn, u64::MAX)?;
             true
         }
-        Kind::Admit(host) => {
-            parse_fixed::<32>("key", &host.key).map_err(rejected)?;
-            let principal = principal_of(host)?;
-            let is_new = hosts::get(txn.overlay, &principal)?.is_none_or(|old| old.key != host.key);
-            if is_new {
-                approval::check_cluster_change(txn, "admitting a host")?;
-                txn.overlay
-                    .put(hosts::row_key(&principal), encode_framed(host));
-            }
-            is_new
-        }
+        Kind::Admit(host) => admit(txn, host)?,
         Kind::Redeem(request) => redeem(txn, access, request)?,
+        Kind::Confirm(host) => {
+            confirm(txn, host)?;
+            false
+        }
     };
     if has_effect {
         txn.record(AuditEvent::new("enroll", None, describe(command)));
@@ -65,11 +61,65 @@ pub(crate) fn apply(
     Ok(())
 }
 
-fn create_token(txn: &mut Txn<'_, '_>, record: &v1::JoinTokenRecord) -> Result<bool, CommandError> {
+fn admit(txn: &mut Txn<'_, '_>, host: &v1::Host) -> Result<bool, CommandError> {
+    parse_fixed::<32>("key", &host.key).map_err(rejected)?;
+    let principal = principal_of(host.role(), &host.name)?;
+    let admitted = match hosts::get(txn.overlay, &principal)? {
+        Some(old) if old.key == host.key && old.endorsement == host.endorsement => {
+            return Ok(false);
+        }
+        Some(old) if old.key == host.key => v1::Host {
+            endorsement: host.endorsement.clone(),
+            ..old
+        },
+        old => {
+            approval::check_cluster_change(txn, "admitting a host")?;
+            if old.is_some_and(|old| CLIENT_ROLES.contains(&old.role())) {
+                require_rebinding_approval(txn, &principal)?;
+            }
+            host.clone()
+        }
+    };
+    txn.overlay
+        .put(hosts::row_key(&principal), encode_framed(&admitted));
+    Ok(true)
+}
+
+fn require_rebinding_approval(
+    txn: &Txn<'_, '_>,
+    principal: &Principal,
+) -> Result<(), CommandError> {
+    let operation = format!("binding the name {principal} to another key");
+    Ok(approval::require(txn, &operation)?)
+}
+
+/// Records the state of a host. It never moves backward, because confirmations can be reordered.
+fn confirm(txn: &mut Txn<'_, '_>, confirmed: &v1::Host) -> Result<(), CommandError> {
+    let principal = principal_of(confirmed.role(), &confirmed.name)?;
+    let host = hosts::get(txn.overlay, &principal)?.filter(|host| host.key == confirmed.key);
+    if let (Some(mut host), Some(new)) = (host, confirmed.state) {
+        let state = host.state.get_or_insert_default();
+        state.trust_serial = state.trust_serial.max(new.trust_serial);
+        state.key_generation = state.key_generation.max(new.key_generation);
+        txn.overlay
+            .put(hosts::row_key(&principal), encode_framed(&host));
+    }
+    Ok(())
+}
+
+/// Returns the terms of a valid token.
+pub(crate) fn check_token(
+    txn: &Txn<'_, '_>,
+    record: &v1::JoinTokenRecord,
+) -> Result<v1::JoinTerms, CommandError> {
     let terms = record.terms.clone().unwrap_or_default();
     let now = txn.context.time.0;
     parse_fixed::<32>("secret_digest", &terms.secret_digest).map_err(rejected)?;
-    parse_text::<SiteName>("site", &terms.site).map_err(rejected)?;
+    if CLIENT_ROLES.contains(&terms.role()) {
+        principal_of(terms.role(), &terms.name)?;
+    } else {
+        parse_text::<SiteName>("site", &terms.site).map_err(rejected)?;
+    }
     for tenant in &terms.tenants {
         parse_text::<Tenant>("tenants", tenant).map_err(rejected)?;
     }
@@ -80,6 +130,39 @@ fn create_token(txn: &mut Txn<'_, '_>, record: &v1::JoinTokenRecord) -> Result<b
             "a join token must have a role, and must expire within 7 days",
         ));
     }
+    Ok(terms)
+}
+
+/// Returns the present holder of the name in a client's token.
+fn named_host(txn: &Txn<'_, '_>, terms: &v1::JoinTerms) -> Result<Option<v1::Host>, CommandError> {
+    if !CLIENT_ROLES.contains(&terms.role()) {
+        return Ok(None);
+    }
+    let principal = principal_of(terms.role(), &terms.name)?;
+    Ok(hosts::get(txn.overlay, &principal)?)
+}
+
+/// Replaces all tokens with those of a policy reset, which [`check_token`] has accepted. The names in
+/// them lose their keys at once, because the reset unblocks them.
+pub(crate) fn replace_tokens(
+    txn: &mut Txn<'_, '_>,
+    records: &[v1::JoinTokenRecord],
+) -> Result<(), CommandError> {
+    delete_tokens(txn, u64::MAX)?;
+    for record in records {
+        if let Some(mut host) = named_host(txn, &check_token(txn, record)?)? {
+            host.key = vec![0; 32].into();
+            let key = hosts::row_key(&principal_of(host.role(), &host.name)?);
+            txn.overlay.put(key, encode_framed(&host));
+        }
+        create_token(txn, record)?;
+    }
+    Ok(())
+}
+
+fn create_token(txn: &mut Txn<'_, '_>, record: &v1::JoinTokenRecord) -> Result<bool, CommandError> {
+    let terms = check_token(txn, record)?;
+    let now = txn.context.time.0;
     let key = Table::JoinToken.key(&[&terms.secret_digest]);
     let existing = all_terms(txn)?;
     if existing
@@ -98,8 +181,16 @@ fn create_token(txn: &mut Txn<'_, '_>, record: &v1::JoinTokenRecord) -> Result<b
             "there are too many join tokens; run `pacsvault cluster host revoke-tokens`",
         ));
     }
+    let replaced = named_host(txn, &terms)?;
+    if let Some(host) = &replaced {
+        require_rebinding_approval(txn, &principal_of(host.role(), &host.name)?)?;
+    }
+    let record = v1::JoinTokenRecord {
+        replaced_key: replaced.map(|host| host.key).unwrap_or_default(),
+        ..record.clone()
+    };
     delete_tokens(txn, now)?;
-    txn.overlay.put(key, encode_framed(record));
+    txn.overlay.put(key, encode_framed(&record));
     Ok(true)
 }
 
@@ -118,6 +209,7 @@ fn redeem(
         key: request.key.clone(),
         role: terms.role,
         site: terms.site.clone(),
+        ..Default::default()
     };
     match &record.host {
         Some(first) if *first == host => return Ok(false),
@@ -129,8 +221,15 @@ fn redeem(
         }
         None => {}
     }
-    let principal = principal_of(&host)?;
-    if let Some(node) = former_installation(txn, &host, &request.volume)? {
+    let principal = principal_of(host.role(), &host.name)?;
+    if CLIENT_ROLES.contains(&terms.role()) {
+        let bound_key = named_host(txn, &terms)?.map(|host| host.key);
+        if host.name != terms.name || bound_key.unwrap_or_default() != record.replaced_key {
+            return Err(refusal(&format!(
+                "{principal} has been enrolled with another join token"
+            )));
+        }
+    } else if let Some(node) = former_installation(txn, &host, &request.volume)? {
         check_reinstallation(txn, &host, node)?;
     } else if is_name_taken(txn, &principal)? {
         return Err(refusal(&format!(
@@ -156,8 +255,16 @@ fn redeem(
             }));
         access.set_policy(txn, &Policy::try_from(policy).map_err(rejected)?)?;
     }
+    let enrolled = v1::Host {
+        endorsement: request.endorsement.clone(),
+        state: Some(v1::HostState {
+            trust_serial: 0,
+            key_generation: request.key_generation,
+        }),
+        ..host.clone()
+    };
     txn.overlay
-        .put(hosts::row_key(&principal), encode_framed(&host));
+        .put(hosts::row_key(&principal), encode_framed(&enrolled));
     record.host = Some(host);
     txn.overlay.put(
         Table::JoinToken.key(&[&terms.secret_digest]),
@@ -210,7 +317,10 @@ fn check_reinstallation(
             owner.site
         )));
     }
-    if txn.policy.is_blocked(&principal_of(host)?.to_string()) {
+    if txn
+        .policy
+        .is_blocked(&principal_of(role, name)?.to_string())
+    {
         return Err(refusal(&format!("node {name} is blocked")));
     }
     if matches!(owner.state, NodeState::Up | NodeState::Suspect) {
@@ -235,7 +345,7 @@ fn is_name_taken(txn: &Txn<'_, '_>, principal: &Principal) -> Result<bool, Comma
         if let (Some(host), Some(terms)) = (record.host, record.terms)
             && terms.expires_millis > txn.context.time.0
             && let Principal::Node(name) = principal
-            && principal_of(&host)? == *principal
+            && principal_of(host.role(), &host.name)? == *principal
             && !node_keys::is_revoked(
                 txn.overlay,
                 txn.layout,
@@ -253,7 +363,8 @@ fn is_name_taken(txn: &Txn<'_, '_>, principal: &Principal) -> Result<bool, Comma
         .grants
         .iter()
         .any(|grant| grant.subject == subject);
-    if has_grants && hosts::get(txn.overlay, principal)?.is_none() {
+    let holder = hosts::get(txn.overlay, principal)?;
+    if holder.map_or(has_grants, |host| host.role() == HostRole::Application) {
         return Ok(true);
     }
     let mut members = txn
@@ -265,13 +376,8 @@ fn is_name_taken(txn: &Txn<'_, '_>, principal: &Principal) -> Result<bool, Comma
         || members.any(|node| *principal == Principal::Node(node.name.clone())))
 }
 
-fn principal_of(host: &v1::Host) -> Result<Principal, CommandError> {
-    let name: NodeName = parse_text("name", &host.name).map_err(rejected)?;
-    Ok(if host.role() == HostRole::Gateway {
-        Principal::Gateway(name.to_string())
-    } else {
-        Principal::Node(name)
-    })
+fn principal_of(role: HostRole, name: &str) -> Result<Principal, CommandError> {
+    principal(role, name).ok_or_else(|| refusal("the name must be a DNS label"))
 }
 
 fn all_tokens(txn: &Txn<'_, '_>) -> Result<Vec<v1::JoinTokenRecord>, CommandError> {

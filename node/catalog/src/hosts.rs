@@ -6,17 +6,18 @@
 //! - An enrolled host has one key. A stolen host CA therefore cannot be used to call in its name.
 
 use pacsvault_model::{
-    catalog::{Error, Rejection, View, command::JoinNode},
+    catalog::{Error, Rejection, View, command::JoinNode, hosts::principal},
     ids::Digest,
     layout::{Layout, Node, NodeState},
     origin::Principal,
+    policy::Policy,
     wire::v1::{self, HostRole},
 };
 
 use crate::{
     context::{CommandError, not_allowed},
     node_keys,
-    tables::{Table, read_message, scan_prefix},
+    tables::{Table, read_message, scan_messages, scan_prefix},
 };
 
 /// Returns the token whose secret has the digest `proof`, even if it has expired or has been used.
@@ -33,6 +34,26 @@ pub fn has_other_key(view: &dyn View, principal: &Principal, key: Digest) -> Res
 /// Returns the record of an enrolled or admitted host.
 pub fn get(view: &dyn View, principal: &Principal) -> Result<Option<v1::Host>, Error> {
     read_message(view, &row_key(principal))
+}
+
+/// Returns all enrolled and admitted hosts.
+pub fn all(view: &dyn View) -> Result<Vec<v1::Host>, Error> {
+    scan_messages(view, Table::Host.key(&[]), usize::MAX)
+}
+
+/// Returns the subject and the newest key generation of each client that has a keyring and is not
+/// blocked. Operators are left out, because each of their commands begins with an update.
+pub fn client_key_generations(
+    view: &dyn View,
+    policy: &Policy,
+) -> Result<Vec<(String, u32)>, Error> {
+    let generation_of = |host: v1::Host| {
+        let subject = principal(host.role(), &host.name)?.to_string();
+        let number = host.state?.key_generation;
+        let is_awaited = matches!(host.role(), HostRole::Backup | HostRole::Application);
+        (is_awaited && number > 0 && !policy.is_blocked(&subject)).then_some((subject, number))
+    };
+    Ok(all(view)?.into_iter().filter_map(generation_of).collect())
 }
 
 /// Returns the witness that `join` replaces, because its name has been enrolled again with the key

@@ -410,6 +410,9 @@ impl Machine {
             Command::SetOldestKeyGeneration(number) => {
                 key_rotation::set_oldest_generation(&mut txn?, *number)
             }
+            Command::ActivateKeyGeneration(number) => {
+                cluster.activate_key_generation(overlay, *number)
+            }
             Command::SetPackingPaused(paused) => {
                 Ok(packs::queue::set_paused(txn?.overlay, *paused))
             }

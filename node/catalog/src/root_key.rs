@@ -15,6 +15,7 @@ use crate::{
     access::Access,
     audit::AuditEvent,
     context::{CommandContext, CommandError, not_allowed},
+    enrollment,
     state::{recovery_blocker, state, update_state},
     txn::Txn,
 };
@@ -50,12 +51,16 @@ pub(crate) fn reset_policy(
         .policy
         .with_administrators(&reset.administrators)
         .map_err(|invalid| Rejection::Malformed(invalid.to_string()))?;
+    for token in &reset.tokens {
+        enrollment::check_token(txn, token)?;
+    }
     // The signature takes the place of two-person approval.
     let approved = CommandContext {
         requested_by: Some("root-key"),
         ..txn.context
     };
     access.set_policy(&mut txn.with_context(approved), &policy)?;
+    enrollment::replace_tokens(&mut txn.with_context(approved), &reset.tokens)?;
     update_state(txn.overlay, |state| {
         state.policy_reset_millis = reset.signed_millis
     })?;

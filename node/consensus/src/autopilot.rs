@@ -1298,6 +1298,7 @@ pub(crate) mod tests {
             cluster: pacsvault_model::ids::ClusterId([0; 16]),
             version: pacsvault_model::ids::LayoutVersion(1),
             cluster_version: 1,
+            key_generation: 0,
             nodes: BTreeMap::new(),
             volumes: BTreeMap::new(),
             profiles: BTreeMap::new(),

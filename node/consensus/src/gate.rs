@@ -131,6 +131,7 @@ mod tests {
             cluster: ClusterId([0; 16]),
             version: LayoutVersion(1),
             cluster_version: active_version,
+            key_generation: 0,
             nodes: versions.iter().enumerate().map(node).collect(),
             volumes: BTreeMap::new(),
             profiles: BTreeMap::new(),

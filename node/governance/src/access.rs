@@ -160,7 +160,11 @@ pub async fn get_overview(
             .map(ToString::to_string)
             .collect();
         let recovery = state::recovery(view)?;
+        let hosts = request
+            .full_policy
+            .then(|| pacsvault_catalog::hosts::all(view));
         Ok(v1::GetOverviewResponse {
+            hosts: hosts.transpose()?.unwrap_or_default(),
             recovery,
             policy: Some(policy),
             holds,

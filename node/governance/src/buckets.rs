@@ -176,8 +176,7 @@ pub fn encrypt_secret(
     let tenant = parse_text("tenant", &request.tenant)?;
     let parts = &context.node.parts;
     let keyring = parts.keys.for_read()?;
-    let encrypted_secret =
-        keyring.encrypt_secret(parts.env.wall(), &tenant, &request.id, &request.secret)?;
+    let encrypted_secret = keyring.encrypt_secret(&tenant, &request.id, &request.secret)?;
     Ok(Authorized::new(
         permit,
         v1::EncryptSecretResponse { encrypted_secret },

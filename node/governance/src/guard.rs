@@ -188,9 +188,10 @@ impl Service for Guard {
     }
 
     fn is_revoked(&self, caller: &Principal, key: Digest) -> bool {
-        matches!(caller, Principal::Node(name) if members::is_revoked(&self.0.node, name, key))
-            || matches!(caller, Principal::Gateway(_))
-                && members::has_other_key(&self.0.node, caller, key)
+        if let Principal::Node(name) = caller {
+            return members::is_revoked(&self.0.node, name, key);
+        }
+        members::has_other_key(&self.0.node, caller, key)
     }
 
     fn admit_revoked(
@@ -201,7 +202,9 @@ impl Service for Guard {
     ) -> Result<(), RequestError> {
         let Principal::Node(sender) = caller else {
             // The error is temporary, because this replica may not have a new enrollment yet.
-            let text = format!("{caller} is enrolled with another key; enroll this host again");
+            let text = format!(
+                "{caller} is enrolled with another key; enroll again with a new join token"
+            );
             return Err(RequestError::new(Class::Retry, ErrorCode::NotMember, text));
         };
         members::admit_revoked(&self.0.node, sender, key, method).map_err(|Error(error)| error)

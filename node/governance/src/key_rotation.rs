@@ -26,7 +26,7 @@ use pacsvault_model::{
         query::OutdatedItem,
     },
     encryption::{Encryption, generation},
-    ids::{NodeName, ObjectScope, WallMillis},
+    ids::{NodeName, ObjectScope},
     pack::{PackCommand, PackManifest},
     wire::{Proposal, parse_optional_text, v1},
 };
@@ -89,10 +89,9 @@ async fn find_older_shared_attributes(
     after: Option<ObjectScope>,
 ) -> Result<SharedScan, Error> {
     let keyring = node.parts.keys.for_read().ok();
-    let now = node.parts.env.wall();
     node.scan(move |view| {
         let is_forged = |item: &OutdatedItem| {
-            let rewrapped = keyring.as_ref().map(|keyring| keyring.rewrap(now, item));
+            let rewrapped = keyring.as_ref().map(|keyring| keyring.rewrap(item));
             matches!(
                 rewrapped,
                 Some(Err(pacsvault_keys::Error::DecryptionFailed))
@@ -138,7 +137,6 @@ pub async fn submit_rewraps(node: &LocalNode, mut proposal: Proposal) -> Result<
         );
         RequestError::new(Class::Reject, ErrorCode::KeysUnavailable, text)
     })?;
-    let now = node.parts.env.wall();
     let (verified, rejections) = node
         .scan(move |view| {
             let mut rejections = Vec::new();
@@ -148,7 +146,7 @@ pub async fn submit_rewraps(node: &LocalNode, mut proposal: Proposal) -> Result<
                         "rewrapped keys cannot be submitted together with other catalog changes",
                     ));
                 };
-                let rejection = verify(view, &keyring, now, rewrap)?;
+                let rejection = verify(view, &keyring, rewrap)?;
                 if rejection.is_none() {
                     proposal.commands.push(encoded);
                 }
@@ -175,12 +173,7 @@ pub async fn submit_rewraps(node: &LocalNode, mut proposal: Proposal) -> Result<
 /// Returns a rejection if the version does not exist. That is normal after a concurrent deletion,
 /// but the command must not enter the log, because it cannot be verified and the version might
 /// exist by the time it is applied.
-fn verify(
-    view: &dyn View,
-    keyring: &Keyring,
-    now: WallMillis,
-    rewrap: &Rewrap,
-) -> Result<Option<Rejection>, Error> {
+fn verify(view: &dyn View, keyring: &Keyring, rewrap: &Rewrap) -> Result<Option<Rejection>, Error> {
     let content = match &rewrap.item {
         WrappedItem::Shared(_) => None,
         WrappedItem::Key(write_id) => {
@@ -196,13 +189,13 @@ fn verify(
         content,
         encrypted: rewrap.before.clone(),
     };
-    if keyring.rewrap(now, &outdated)?.as_ref() == Some(&rewrap.after) {
+    if keyring.rewrap(&outdated)?.as_ref() == Some(&rewrap.after) {
         return Ok(None);
     }
     Err(denied(format!(
         "the rewrapped value is not the original value encrypted with key generation {}, which is \
          active on the leader",
-        keyring.active_generation(now)
+        keyring.active_generation()
     )))
 }
 
@@ -284,7 +277,7 @@ fn describe_unusable_generation(
     keyring: &Keyring,
     encryption: &Encryption,
 ) -> Option<(Class, String)> {
-    let newest = *keyring.generations.keys().next_back()?;
+    let newest = keyring.newest_generation();
     let number = encryption
         .generations()
         .find(|number| !keyring.generations.contains_key(number))?;
@@ -325,8 +318,7 @@ pub fn warning(node: &LocalNode) -> Result<Option<Warning>, Error> {
              generations {missing:?}",
             version_counts.iter().sum::<u64>()
         );
-        let action = "install the latest keyring.toml; if the generations were retired, recreate \
-                      the keyring with `pacsvault security key import`";
+        let action = "see docs/runbooks/keyring-outdated.md";
         Warning::new(ErrorCode::KeysUnavailable, text, action)
     }))
 }

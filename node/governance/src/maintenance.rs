@@ -172,6 +172,7 @@ async fn maintain(
     let status = replica.status();
     let state = state::state(replica.view().as_ref())?;
     let is_leader = status.current_leader() == Some(status.node);
+    node.parts.keys.activate(node.layout()?.key_generation);
     root_key::maintain_pin(node, is_leader).await?;
     if progress.clock_millis != state.clock_millis {
         progress.clock_millis = state.clock_millis;

@@ -43,6 +43,7 @@ fn layout(nodes: u8) -> Layout {
         cluster: ClusterId([7; 16]),
         version: LayoutVersion(1),
         cluster_version: 1,
+        key_generation: 0,
         nodes: (0..nodes)
             .map(|number| (NodeId(number.into()), node(number)))
             .collect(),

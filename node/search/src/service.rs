@@ -236,7 +236,7 @@ impl SearchDatabase {
             tick(self.env.as_ref(), KEY_POLL_INTERVAL).await;
             return Ok(());
         };
-        let current_generation = keyring.active_generation(self.env.wall());
+        let current_generation = keyring.active_generation();
         let needs_open = active
             .as_ref()
             .is_none_or(|active| active.name.generation != current_generation || !is_swept(active));
@@ -342,7 +342,7 @@ impl SearchDatabase {
     ) -> Result<ActiveDatabase, String> {
         let node = replica.status().node;
         let (generation, key) = keyring
-            .search_key(self.env.wall(), &node.0.to_be_bytes())
+            .search_key(&node.0.to_be_bytes())
             .map_err(|error| error.to_string())?;
         // The initial load reads the catalog after this call, so it finds no data of this erasure.
         let swept = erasure::latest(replica.view().as_ref()).map_err(|error| error.to_string())?;

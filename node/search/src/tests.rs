@@ -7,7 +7,7 @@ use pacsvault_keys::{Keyring, RootKey};
 use pacsvault_model::{
     catalog::{command::Attribute, query::SeriesGroup},
     encryption::Encryption,
-    ids::{ClusterId, Digest, LogIndex, ObjectKey, Tenant, WallMillis, WriteId},
+    ids::{ClusterId, Digest, LogIndex, ObjectKey, Tenant, WriteId},
     study_view::StudyView,
 };
 use pacsvault_patients::study::Group;
@@ -244,10 +244,7 @@ pub fn open_database(dir: &std::path::Path) -> Database {
     let keyring = Keyring::initial(ClusterId([7; 16]), &RootKey::new([1; 32]));
     Database::open(
         dir,
-        &keyring
-            .search_key(WallMillis(1), b"1")
-            .expect("the keyring is complete")
-            .1,
+        &keyring.search_key(b"1").expect("the keyring is complete").1,
         "node 1",
     )
     .expect("the database opens")
@@ -447,10 +444,7 @@ fn database_is_readable_only_with_its_key() {
     let keyring = Keyring::initial(ClusterId([7; 16]), &RootKey::new([2; 32]));
     let other = Database::open(
         dir.path(),
-        &keyring
-            .search_key(WallMillis(1), b"1")
-            .expect("the keyring is complete")
-            .1,
+        &keyring.search_key(b"1").expect("the keyring is complete").1,
         "node 1",
     )
     .expect("the database is recreated");
@@ -470,7 +464,7 @@ fn invalid_ciphertext_affects_only_the_rows_that_depend_on_it() {
         value: "P-1".to_owned(),
     };
     let (_, encryption) = keyring
-        .begin_write(WallMillis(1), &key, write_id, &[patient_id], [2; 32])
+        .begin_write(&key, write_id, &[patient_id], [2; 32])
         .expect("the keyring has the tenant")
         .commit_metadata(Digest([0; 32]), 1, 1);
     let genuine = SeriesGroup {

@@ -9,7 +9,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use pacsvault_catalog::{gateways, key_rotation};
+use pacsvault_catalog::{gateways, hosts, key_rotation};
 use pacsvault_model::{
     catalog::{self, Command, gateways::GatewayName},
     ids::SiteName,
@@ -119,6 +119,10 @@ impl GatewayHeartbeats {
             oldest_key_generation: key_rotation::oldest_generation(view.as_ref())
                 .map_err(unreadable)?,
             key_generations_in_use: in_use.into_keys().collect(),
+            client_key_generations: hosts::client_key_generations(view.as_ref(), &replica.policy())
+                .map_err(unreadable)?
+                .into_iter()
+                .collect(),
         })
     }
 

@@ -823,6 +823,7 @@ mod tests {
             cluster: ClusterId([0; 16]),
             version: LayoutVersion(1),
             cluster_version: 1,
+            key_generation: 0,
             nodes: BTreeMap::from([(node.id, node)]),
             volumes: BTreeMap::new(),
             profiles: BTreeMap::new(),

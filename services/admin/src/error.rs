@@ -67,6 +67,9 @@ pub enum Error {
     /// These findings show that a process may still depend on a generation that would be retired.
     #[error("cannot retire old key generations: {0}")]
     KeyringsNotCurrent(String),
+    /// A rotation of the keys or the CA has stopped. The cluster continues to work.
+    #[error("cannot complete the rotation: {0}")]
+    Rotation(String),
     /// A restricted keyring would replace this file, which may be the only copy of other keys.
     #[error(
         "cannot replace {}: it is not a restricted keyring of this cluster",

@@ -1,4 +1,4 @@
-//! Writes the credentials and the configuration file of a new host, and starts its service.
+//! Writes the credentials and the configuration file of a new host or client, and starts its service.
 //!
 //! # Invariants
 //!
@@ -9,7 +9,7 @@ use std::{
     fs, io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     os::unix::{
-        fs::{MetadataExt, chown, lchown},
+        fs::{DirBuilderExt, MetadataExt, chown, lchown},
         process::CommandExt,
     },
     path::{Path, PathBuf},
@@ -20,6 +20,7 @@ use std::{
 
 use pacsvault_keys::file::KEYRING_FILE;
 use pacsvault_model::{
+    catalog::hosts::role_name,
     ids::{NodeName, VolumeId},
     wire::v1::{self, HostRole},
 };
@@ -89,18 +90,8 @@ impl Installation {
             );
         }
         let volume = self.check_disks()?;
-        let parent = config
-            .ancestors()
-            .find(|dir| dir.exists())
-            .unwrap_or(&self.root);
-        PendingFile::for_path(&parent.join("probe"), 0o600)
-            .map(|_| volume)
-            .map_err(|error| {
-                format!(
-                    "cannot write to {}: {error}; run this command as root",
-                    parent.display()
-                )
-            })
+        check_writable(&config).map_err(|reason| format!("{reason}; run this command as root"))?;
+        Ok(volume)
     }
 
     fn check_disks(&self) -> Result<Option<VolumeId>, String> {
@@ -345,6 +336,73 @@ impl Installation {
             "# The settings of this host. For the shared ones, see `pacsvault cluster config`.\n{tables}"
         )
     }
+}
+
+/// The name of a client's configuration file in its directory.
+pub const CLIENT_CONFIG_FILE: &str = "config.toml";
+
+/// Returns the configuration of a client whose files are `pki/STEM.pem` and `pki/STEM.key`.
+pub fn client_config_text(endpoints: &[String], stem: &str) -> String {
+    format!(
+        "endpoints = {endpoints:?}\nca = \"pki/ca.pem\"\ncert = \"pki/{stem}.pem\"\n\
+         key = \"pki/{stem}.key\"\n"
+    )
+}
+
+/// Checks that `dir` has no client configuration, and that this process can write one.
+///
+/// # Errors
+///
+/// Returns a message for the user.
+pub fn check_client(dir: &Path) -> Result<(), String> {
+    let config = dir.join(CLIENT_CONFIG_FILE);
+    if config.exists() || dir.join("pki").exists() {
+        return Err(format!(
+            "{} already has a configuration; choose another directory with --out",
+            dir.display()
+        ));
+    }
+    check_writable(&config)
+}
+
+/// Writes the files of a person or a program to `dir`.
+///
+/// # Errors
+///
+/// Fails if a file cannot be written.
+pub fn write_client(dir: &Path, key_pem: &str, enrollment: &v1::EnrollResponse) -> io::Result<()> {
+    let terms = enrollment.terms.clone().unwrap_or_default();
+    let stem = format!("{}-{}", role_name(terms.role()), terms.name);
+    let mut config = client_config_text(&enrollment.endpoints, &stem);
+    if let Some(tenant) = terms.tenants.first() {
+        config.push_str(&format!("tenant = \"{tenant}\"\n"));
+    } else if terms.role() == HostRole::Application {
+        config.push_str("via_node = true\n");
+    }
+    let pki = dir.join("pki");
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&pki)?;
+    for (path, text) in [
+        (pki.join(format!("{stem}.key")), key_pem),
+        (pki.join(format!("{stem}.pem")), &enrollment.certificate),
+        (pki.join("ca.pem"), &enrollment.ca),
+        (pki.join(KEYRING_FILE), &enrollment.keyring),
+        (dir.join(CLIENT_CONFIG_FILE), &config),
+    ] {
+        if !text.is_empty() {
+            files::write(&path, text.as_bytes(), 0o600, IfExists::Fail)?;
+        }
+    }
+    Ok(())
+}
+
+fn check_writable(file: &Path) -> Result<(), String> {
+    let parent = file.ancestors().find(|dir| dir.exists()).unwrap_or(file);
+    PendingFile::for_path(&parent.join("probe"), 0o600)
+        .map(drop)
+        .map_err(|error| format!("cannot write to {}: {error}", parent.display()))
 }
 
 fn is_empty(dir: &Path) -> io::Result<bool> {

@@ -14,7 +14,7 @@ use std::{
 };
 
 use pacsvault_keys::{
-    KeyringFile,
+    KeyringFile, RootKey,
     bundle::{Bundle, is_valid_file_name, parse_cluster_id},
     file::{KEYRING_FILE, ROOT_KEY_FILE},
 };
@@ -25,7 +25,7 @@ use pacsvault_security::{Authority, credentials::TrustStore};
 
 use crate::{error::Error, keyring};
 
-const CA_CERTIFICATE_FILE: &str = "ca.pem";
+pub(crate) const CA_CERTIFICATE_FILE: &str = "ca.pem";
 /// The name of the file that contains the private key of the certificate authority.
 pub const CA_KEY_FILE: &str = "ca.key";
 const REPOSITORY_FILE: &str = "repository";
@@ -64,11 +64,17 @@ pub struct Restored {
     pub names: Vec<String>,
 }
 
+/// Returns the key bundle of the administration directory whose CA certificate is `ca`.
+pub fn default_path(ca: &Path) -> PathBuf {
+    let pki = ca.parent().unwrap_or(ca);
+    pki.with_file_name("keys.bundle")
+}
+
 /// Bundles the keyring at `path` and the certificate authority next to it, and writes the bundle to
-/// `out`.
+/// `out`. Whatever is missing there is kept from an existing bundle at `out`.
 ///
-/// To verify the result, the function decrypts the written file. It returns the names of the files
-/// in the bundle, and calls `on_omission` for each secret that the bundle lacks.
+/// Returns the names of the files in the bundle, and calls `on_omission` for each secret that it
+/// lacks.
 ///
 /// # Errors
 ///
@@ -80,31 +86,47 @@ pub fn create(
     options: &Options<'_>,
     on_omission: impl Fn(Omission),
 ) -> Result<Vec<String>, Error> {
-    let keyring = keyring::load(path)?.keyring;
-    if keyring.exported_at.is_none() {
+    let ca_pem = read_limited(&path.with_file_name(CA_CERTIFICATE_FILE))?;
+    let cluster = TrustStore::parse(&ca_pem, CA_CERTIFICATE_FILE)?.cluster();
+    let local = (path.exists() || !out.exists()).then(|| keyring::load(path));
+    let local = local.transpose()?.map(|file| file.keyring);
+    if local
+        .as_ref()
+        .is_some_and(|keyring| keyring.exported_at.is_none())
+    {
         return Err(Error::BundleWithoutShares);
     }
-    let root_key = match options.shares {
-        [] => keyring::load_root_key(path)?,
-        files => keyring::read_root_key(files, keyring.cluster)?,
-    };
-    let mut files = BTreeMap::from([(
-        CA_CERTIFICATE_FILE.to_owned(),
-        read_limited(&path.with_file_name(CA_CERTIFICATE_FILE))?,
-    )]);
-    if TrustStore::parse(&files[CA_CERTIFICATE_FILE], CA_CERTIFICATE_FILE)?.cluster()
-        != keyring.cluster
+    if local
+        .as_ref()
+        .is_some_and(|keyring| keyring.cluster != cluster)
     {
         return Err(Error::ClusterMismatch(path.to_owned()));
     }
+    if out.exists() && parse_cluster_id(&read_limited(out)?) != Some(cluster) {
+        return Err(Error::UnrelatedOutput(out.to_owned()));
+    }
+    let root_key = match options.shares {
+        [] => keyring::load_root_key(path)?,
+        files => keyring::read_root_key(files, cluster)?,
+    };
+    let mut bundle = match (read(out, &root_key), local) {
+        (Ok(previous), Some(keyring)) => Bundle {
+            keyring,
+            ..previous
+        },
+        (Err(_), Some(keyring)) => Bundle {
+            keyring,
+            files: BTreeMap::new(),
+        },
+        (previous, None) => previous?,
+    };
+    let mut files = BTreeMap::from([(CA_CERTIFICATE_FILE.to_owned(), ca_pem)]);
     if path.with_file_name(CA_KEY_FILE).exists() {
         Authority::open(path.parent().unwrap_or(Path::new("")))?;
         files.insert(
             CA_KEY_FILE.to_owned(),
             read_limited(&path.with_file_name(CA_KEY_FILE))?,
         );
-    } else {
-        on_omission(Omission::CaKey);
     }
     // The gateways that survive a disaster can renew their certificates only with the same host CA.
     let host_ca = path.with_file_name(HOST_CA_FILE);
@@ -117,9 +139,8 @@ pub fn create(
             .map_or_else(|_| repository.to_owned(), |path| path.display().to_string());
         files.insert(REPOSITORY_FILE.to_owned(), format!("{location}\n"));
     }
-    match options.password_file {
-        Some(file) => drop(files.insert(PASSWORD_FILE.to_owned(), read_limited(file)?)),
-        None => on_omission(Omission::RepositoryPassword),
+    if let Some(file) = options.password_file {
+        files.insert(PASSWORD_FILE.to_owned(), read_limited(file)?);
     }
     for file in options.extra_files {
         let name = file
@@ -133,21 +154,30 @@ pub fn create(
             return Err(Error::InvalidFileName(file.clone()));
         }
     }
-    let bundle = Bundle { keyring, files };
-    if out.exists() && parse_cluster_id(&read_limited(out)?) != Some(bundle.keyring.cluster) {
-        return Err(Error::UnrelatedOutput(out.to_owned()));
+    bundle.files.extend(files);
+    for (name, omission) in [
+        (CA_KEY_FILE, Omission::CaKey),
+        (PASSWORD_FILE, Omission::RepositoryPassword),
+    ] {
+        if !bundle.files.contains_key(name) {
+            on_omission(omission);
+        }
     }
-    pacsvault_runtime::files::write(
-        out,
-        bundle.encrypt(&root_key)?.as_bytes(),
-        0o600,
-        IfExists::Replace,
-    )
-    .map_err(|error| Error::file("write", out, error))?;
-    Ok(file_names(&Bundle::decrypt(
-        &read_limited(out)?,
-        &root_key,
-    )?))
+    write(out, &bundle, &root_key)?;
+    Ok(file_names(&bundle))
+}
+
+pub(crate) fn read(path: &Path, root_key: &RootKey) -> Result<Bundle, Error> {
+    let text = fs::read_to_string(path).map_err(|error| Error::file("read", path, error))?;
+    Bundle::decrypt(&text, root_key).map_err(|_| Error::CorruptBundle(path.to_owned()))
+}
+
+/// Replaces the file at `path`, and verifies that it can be decrypted.
+pub(crate) fn write(path: &Path, bundle: &Bundle, root_key: &RootKey) -> Result<(), Error> {
+    let text = bundle.encrypt(root_key)?;
+    pacsvault_runtime::files::write(path, text.as_bytes(), 0o600, IfExists::Replace)
+        .map_err(|error| Error::file("write", path, error))?;
+    read(path, root_key).map(drop)
 }
 
 /// Decrypts the bundle at `path` with the recovery shares in `shares`, and writes its files to
@@ -162,8 +192,7 @@ pub fn restore(path: &Path, dir: &Path, shares: &[PathBuf]) -> Result<Restored, 
     let text = fs::read_to_string(path).map_err(|error| Error::file("read", path, error))?;
     let cluster = parse_cluster_id(&text).ok_or_else(|| Error::NotABundle(path.to_owned()))?;
     let root_key = keyring::read_root_key(shares, cluster)?;
-    let bundle =
-        Bundle::decrypt(&text, &root_key).map_err(|_| Error::CorruptBundle(path.to_owned()))?;
+    let bundle = read(path, &root_key)?;
     let keyring_path = dir.join(KEYRING_FILE);
     let names = file_names(&bundle);
     let has_different_content = |name: &&String| match bundle.files.get(*name) {

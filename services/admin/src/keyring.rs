@@ -10,6 +10,7 @@
 use std::{
     fs,
     io::{self, Read},
+    ops::Range,
     path::{Path, PathBuf},
 };
 
@@ -22,7 +23,7 @@ use pacsvault_keys::{
 };
 use pacsvault_model::{
     catalog::command::GovernanceCommand,
-    ids::{ClusterId, Tenant, WallMillis},
+    ids::{ClusterId, Tenant},
     text::list_text,
     wire::v1,
 };
@@ -69,9 +70,7 @@ impl ShareExport {
         let root_key = load_root_key(path)?;
         // Reject a root key that belongs to another cluster before it is split. Otherwise, the
         // mistake would be found only during a recovery.
-        keyring
-            .clone()
-            .with_generations(&root_key, 1, WallMillis(0))?;
+        keyring.clone().with_generations(&root_key, 1)?;
         let lines = shares::split(&root_key, keyring.cluster, count, threshold)?;
         let format_share = |(number, line): (usize, &String)| {
             format!(
@@ -197,16 +196,18 @@ pub(crate) fn read_root_key(files: &[PathBuf], cluster: ClusterId) -> Result<Roo
 }
 
 /// Makes `administrators` the only access administrators, on the authority of the recovery shares in
-/// `files`. The client's certificate needs no role.
+/// `files`, and replaces all join tokens with `tokens`. The client's certificate needs no role.
 pub async fn reset_policy(
     client: &Client,
     files: &[PathBuf],
     administrators: Vec<String>,
+    tokens: Vec<v1::JoinTokenRecord>,
 ) -> Result<(), Error> {
     let cluster = client.credentials().cluster();
     let root_key = read_root_key(files, cluster)?;
     let mut reset = v1::ResetPolicy {
         administrators,
+        tokens,
         signed_millis: wall_now().0,
         ..v1::ResetPolicy::default()
     };
@@ -217,22 +218,27 @@ pub async fn reset_policy(
     Ok(client.governance().execute(&commands).await?)
 }
 
-/// Adds a key generation that becomes active at `active_from` to the keyring at `path`, and returns
-/// its number.
+/// Adds a key generation to the keyring at `path`, and returns its number. Without `shares`, the
+/// root key must be next to the keyring.
 ///
 /// # Errors
 ///
-/// Fails if the keyring cannot be loaded or saved, or if its root key is not next to it.
-pub fn rotate(path: &Path, active_from: WallMillis) -> Result<u32, Error> {
+/// Fails if the keyring or the root key cannot be loaded, or if the keyring cannot be saved.
+pub fn rotate(path: &Path, shares: &[PathBuf]) -> Result<u32, Error> {
     let KeyringFile { keyring, provider } = load(path)?;
-    let generation = keyring.generations.keys().next_back().copied().unwrap_or(0) + 1;
-    let keyring = keyring.with_generations(&load_root_key(path)?, generation, active_from)?;
+    let root_key = match shares {
+        [] => load_root_key(path)?,
+        files => read_root_key(files, keyring.cluster)?,
+    };
+    let generation = keyring.newest_generation() + 1;
+    let keyring = keyring.with_generations(&root_key, generation)?;
     KeyringFile { keyring, provider }.save(path, IfExists::Replace)?;
     Ok(generation)
 }
 
-/// Removes the generations that precede the active one from `keyring_file`, and saves the result at
-/// `path`. The catalog rejects new objects that use those generations.
+/// Retires the generations that precede the active one, and removes them from the keyring at `path`
+/// if there is one. The catalog then rejects new objects that use them, and enrolled hosts remove them
+/// from their own keyrings.
 ///
 /// # Errors
 ///
@@ -245,34 +251,58 @@ pub fn rotate(path: &Path, active_from: WallMillis) -> Result<u32, Error> {
 /// restricted, the cluster is unavailable or the keyring cannot be saved.
 pub async fn retire(
     client: &Client,
-    path: &Path,
-    keyring_file: KeyringFile,
+    path: Option<&Path>,
     force: bool,
 ) -> Result<Retirement, Error> {
-    let KeyringFile {
-        mut keyring,
-        provider,
-    } = keyring_file;
-    keyring.check_complete()?;
-    if keyring.exported_at.is_none() {
-        return Err(Error::RetireWithoutShares);
-    }
-    let active = keyring.active_generation(wall_now());
+    let mut file = path.map(load).transpose()?;
     let report = client.admin().check_health().await?;
+    let state = match &mut file {
+        Some(KeyringFile { keyring, .. }) => {
+            keyring.check_complete()?;
+            if keyring.exported_at.is_none() {
+                return Err(Error::RetireWithoutShares);
+            }
+            keyring.activated = client
+                .coordinator()
+                .linearizable_layout()
+                .await?
+                .key_generation;
+            keyring.state()
+        }
+        None => node_keyring(&report)
+            .ok_or_else(|| Error::KeyringsNotCurrent("no node has a keyring".to_owned()))?,
+    };
+    let active = state.active_generation;
     check_not_reverting(&report, active)?;
     if !force {
         check_processes(&report, active)?;
     }
-    check_unused(client, &keyring, active).await?;
+    let retired = state.oldest_generation..active;
+    check_unused(client, &retired).await?;
     client.admin().set_oldest_key_generation(active).await?;
     // A client may have used an old generation until the catalog began to reject it.
-    check_unused(client, &keyring, active).await?;
-    let retained = keyring.generations.split_off(&active);
-    let retired = std::mem::replace(&mut keyring.generations, retained)
-        .into_keys()
-        .collect();
-    KeyringFile { keyring, provider }.save(path, IfExists::Replace)?;
-    Ok(Retirement { retired, active })
+    check_unused(client, &retired).await?;
+    if let Some((mut file, path)) = file.zip(path) {
+        file.keyring
+            .generations
+            .retain(|number, _| *number >= active);
+        file.save(path, IfExists::Replace)?;
+    }
+    Ok(Retirement {
+        retired: retired.collect(),
+        active,
+    })
+}
+
+/// Returns the most recent keyring of any node.
+pub fn node_keyring(report: &v1::HealthReport) -> Option<v1::KeyringState> {
+    let nodes = report
+        .keyrings
+        .iter()
+        .filter(|entry| entry.process.starts_with("node "));
+    nodes
+        .filter_map(|entry| entry.keyring)
+        .max_by_key(|keyring| (keyring.newest_generation, keyring.active_generation))
 }
 
 /// Prevents an outdated keyring from undoing an earlier retirement, even with `force`. Only a limit
@@ -319,8 +349,9 @@ fn check_processes(report: &v1::HealthReport, active: u32) -> Result<(), Error> 
     )))
 }
 
-/// Checks that no stored data and no access key uses a generation before `active`.
-async fn check_unused(client: &Client, keyring: &Keyring, active: u32) -> Result<(), Error> {
+/// Checks that no stored data and no access key uses one of the generations `retired`.
+async fn check_unused(client: &Client, retired: &Range<u32>) -> Result<(), Error> {
+    let active = retired.end;
     let in_use = client.admin().keys_in_use().await?;
     if in_use.keys().any(|number| *number < active)
         || client.admin().has_shared_attributes_before(active).await?
@@ -329,7 +360,7 @@ async fn check_unused(client: &Client, keyring: &Keyring, active: u32) -> Result
     }
     let mut access_keys = client.admin().access_key_generations().await?;
     // A secret whose generation is already missing cannot be affected.
-    access_keys.retain(|_, number| *number < active && keyring.generations.contains_key(number));
+    access_keys.retain(|_, number| retired.contains(number));
     if !access_keys.is_empty() {
         return Err(Error::OutdatedAccessKeys(access_keys.into_keys().collect()));
     }
@@ -370,15 +401,10 @@ pub fn import(
     if let Some(existing) = existing {
         // This fails for the root key of a different cluster, or of an earlier cluster with the
         // same ID.
-        existing
-            .keyring
-            .with_generations(&root_key, 1, WallMillis(0))?;
+        existing.keyring.with_generations(&root_key, 1)?;
     } else {
-        let mut keyring = Keyring::initial(cluster, &root_key).with_generations(
-            &root_key,
-            generations,
-            WallMillis(0),
-        )?;
+        let mut keyring =
+            Keyring::initial(cluster, &root_key).with_generations(&root_key, generations)?;
         keyring.exported_at = Some(wall_now());
         KeyringFile {
             keyring,

@@ -197,7 +197,7 @@ pub fn ensure_host_authority(
 ) -> Result<(), Error> {
     let path = dir.join(HOST_CA_FILE);
     if let Ok(existing) = HostAuthority::open(&path) {
-        if authority.has_certified(&existing, now) {
+        if existing.is_certified_by(authority.certificate_pem(), now) {
             return Ok(());
         }
         fs::remove_file(&path).map_err(|error| Error::file("remove", &path, error))?;

@@ -14,6 +14,7 @@ pub mod keyring;
 pub mod kubernetes;
 pub mod redundancy;
 pub mod retry;
+pub mod rotation;
 pub mod scrub;
 pub mod security_check;
 pub mod unreadable;

@@ -247,6 +247,7 @@ mod tests {
                 cluster: self.id(),
                 version: LayoutVersion(1),
                 cluster_version: 1,
+                key_generation: 0,
                 nodes: BTreeMap::new(),
                 volumes: BTreeMap::new(),
                 profiles: BTreeMap::new(),

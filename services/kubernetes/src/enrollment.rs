@@ -129,6 +129,7 @@ fn reported_hosts(config: &Config, pods: &[Value]) -> BTreeMap<String, v1::Host>
                     key: key.0.to_vec().into(),
                     role: role.into(),
                     site: site.name.to_string(),
+                    ..Default::default()
                 };
                 hosts.insert(format!("{} {key}", host.name), host);
             }

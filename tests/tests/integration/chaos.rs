@@ -54,6 +54,12 @@ fn random_faults_are_tolerated_with_cold_tier() -> anyhow::Result<()> {
     ensure_passes(&["--topology", "cold-tier", "--minutes", "30"])
 }
 
+#[test]
+#[ignore = "takes about 15 minutes"]
+fn five_years_of_planned_changes_cause_no_outage() -> anyhow::Result<()> {
+    ensure_passes(&["--five-years"])
+}
+
 fn ensure_passes(arguments: &[&str]) -> anyhow::Result<()> {
     run_injector(arguments, |status, _| {
         ensure!(status.success(), "the run failed: {status}");

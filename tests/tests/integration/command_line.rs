@@ -977,7 +977,7 @@ fn errors_explain_their_cause() -> anyhow::Result<()> {
         &[
             "change the membership",
             "the role operator",
-            "pacsvault security pki issue",
+            "pacsvault cluster host token",
         ],
     )?;
     let (_, stderr) = fixture.expect_failure(

@@ -12,7 +12,7 @@ use pacsvault_model::ids::WallMillis;
 use pacsvault_runtime::wall_now;
 use pacsvault_security::{Authority, Role, pki::CertificateRequest};
 use pacsvault_testkit::{
-    TestCluster, WAIT_TIMEOUT,
+    Operator, TestCluster, WAIT_TIMEOUT,
     assertions::ensure_contains,
     health::{find_check, wait_for_check, wait_for_report},
     python,
@@ -131,11 +131,14 @@ fn outdated_keyring_never_causes_a_silently_wrong_result() -> anyhow::Result<()>
     let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
     let dir = cluster.processes.dir.clone();
     fs::copy(dir.join("pki/keyring.toml"), dir.join("old.toml"))?;
-    admin(&cluster, "security key rotate --activate-after 100ms")?;
+    admin(&cluster, "security key rotate")?;
     fs::copy(dir.join("pki/keyring.toml"), dir.join("new.toml"))?;
     cluster.processes.start(|_| true)?;
     cluster.initialize()?;
     cluster.run(|cluster| {
+        cluster.wait_until(WAIT_TIMEOUT, "the activation", || {
+            Ok(cluster.layout()?.key_generation == 2)
+        })?;
         let mut gateway = TestedGateway::start(cluster, "old.toml")?;
         wait_for_finding(
             cluster,

@@ -75,11 +75,8 @@ fn maintenance_runbooks_work_as_documented() -> anyhow::Result<()> {
         run_runbook(cluster, "site-outage", &[])?;
         cluster.processes.start(|_| true)?;
         cluster.wait_until_ready(WAIT_TIMEOUT)?;
-        run_runbook(cluster, "rotate-keys", &[])?;
-        run_script(cluster, "loss", "rm */keyring.toml", &[])?;
+        run_script(cluster, "loss", "rm */keyring.toml; mv paper shares", &[])?;
         run_runbook(cluster, "keys-lost", &[])?;
-        // This runbook must come last, because it replaces the CA that issued the test's own
-        // certificate.
         run_runbook(cluster, "renew-certificates", &[])?;
         run_script(cluster, "read", READ_SCRIPT, &[])
     })
@@ -112,12 +109,11 @@ fn run_as(cluster: &TestCluster, stem: &str, arguments: &[&str]) -> anyhow::Resu
 }
 
 /// An attacker has the certificates of a gateway, an operator and a node. After the incident
-/// runbooks, none of them works, and the replacement of the gateway can read all data.
+/// runbooks, none of them works, and another gateway can read all data.
 #[test]
 fn incident_runbooks_revoke_stolen_credentials() -> anyhow::Result<()> {
     const SETUP_SCRIPT: &str = "pacsvault security pki issue pki --role gateway east; pacsvault security pki issue \
-                                pki --role operator alice; pacsvault access key create pacs";
-    const USE_REPLACEMENT_SCRIPT: &str = "sed -i s/gateway-demo/gateway-east-2/ client.toml";
+                                pki --role operator alice; pacsvault access key create pacs; cp -r pki compromised";
     let stolen_credentials: [(&str, &[&str], &str); 3] = [
         ("gateway-east", &["ls"], "PV-PERMISSION-DENIED"),
         (
@@ -155,12 +151,6 @@ fn incident_runbooks_revoke_stolen_credentials() -> anyhow::Result<()> {
                 Ok(true)
             })?;
         }
-        run_as(
-            cluster,
-            "pki/operator-alice-2",
-            &["access", "policy", "show"],
-        )?;
-        run_script(cluster, "replace", USE_REPLACEMENT_SCRIPT, &[])?;
         run_script(cluster, "read", READ_SCRIPT, &[])
     })
 }

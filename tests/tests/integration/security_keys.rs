@@ -349,7 +349,7 @@ fn forged_rewrap_cannot_make_held_object_unreadable() -> anyhow::Result<()> {
     let mut cluster = prepare()?;
     let dir = cluster.processes.dir.clone();
     fs::copy(dir.join("pki/keyring.toml"), dir.join("old.toml"))?;
-    admin(&cluster, "security key rotate --activate-after 100ms")?;
+    admin(&cluster, "security key rotate")?;
     fs::copy(
         dir.join("pki/ca.pem"),
         dir.join(KEYLESS_NODE).join("ca.pem"),
@@ -405,8 +405,9 @@ fn forged_rewrap_cannot_make_held_object_unreadable() -> anyhow::Result<()> {
             content: Some((commit.key, commit.encryption.write_id)),
             encrypted: before,
         };
-        let keyring = KeyringFile::load(&dir.join("pki/keyring.toml"))?.keyring;
-        let after = keyring.rewrap(wall_now(), &outdated)?;
+        let mut keyring = KeyringFile::load(&dir.join("pki/keyring.toml"))?.keyring;
+        keyring.activated = 2;
+        let after = keyring.rewrap(&outdated)?;
         let correct = Rewrap {
             after: after.context("the key is not outdated")?,
             ..forged
@@ -474,7 +475,7 @@ fn restart_with_keyring(cluster: &mut TestCluster, keyring: &str) -> anyhow::Res
 fn rotation_with_restricted_keyrings_leaves_nothing_unreadable() -> anyhow::Result<()> {
     let mut cluster = prepare()?;
     admin(&cluster, "security key restrict main --out old.toml")?;
-    admin(&cluster, "security key rotate --activate-after 100ms")?;
+    admin(&cluster, "security key rotate")?;
     admin(&cluster, "security key restrict main --out new.toml")?;
     ensure_fails(
         admin(
@@ -515,36 +516,24 @@ fn rotation_with_restricted_keyrings_leaves_nothing_unreadable() -> anyhow::Resu
             &["PV-KEYS-UNAVAILABLE", "retired"],
         )?;
 
-        // The nodes reject a generation that they have not received.
+        // A client does not use a generation that the nodes have not received.
         let dir = cluster.processes.dir.clone();
         fs::create_dir(dir.join("next"))?;
         for file in ["keyring.toml", "recovery.key"] {
             fs::copy(dir.join("pki").join(file), dir.join("next").join(file))?;
         }
-        admin(
-            cluster,
-            "security key rotate --activate-after 100ms --keyring next/keyring.toml",
-        )?;
-        let put_next = put_arguments("next") + " --keyring next/keyring.toml";
-        let mut attempt = 0;
-        cluster.wait_until(WAIT_TIMEOUT, "the new generation to be rejected", || {
-            // An attempt before the activation succeeds, and that object would not be sent again.
-            attempt += 1;
-            let put = put_arguments(&format!("early-{attempt}")) + " --keyring next/keyring.toml";
-            ensure_fails(
-                gateway(cluster, &put),
-                &[
-                    "PV-KEYS-UNAVAILABLE",
-                    "the newest generation on this node is 2",
-                ],
-            )?;
-            Ok(true)
-        })?;
+        admin(cluster, "security key rotate --keyring next/keyring.toml")?;
+        let put = |name| put_arguments(name) + " --keyring next/keyring.toml";
+        gateway(cluster, &put("before"))?;
+        ensure_readable(cluster, "before", "new.toml")?;
 
-        // They accept it once they have the keyring. The status reports if they lose it again.
+        // It does once they have the keyring. The status reports if they lose it again.
         fs::copy(dir.join("pki/keyring.toml"), dir.join("previous.toml"))?;
         restart_with_keyring(cluster, "next/keyring.toml")?;
-        gateway(cluster, &put_next)?;
+        cluster.wait_until(WAIT_TIMEOUT, "the activation", || {
+            Ok(cluster.layout()?.key_generation == 3)
+        })?;
+        gateway(cluster, &put("after"))?;
         restart_with_keyring(cluster, "previous.toml")?;
         cluster.wait_until(WAIT_TIMEOUT, "a warning about the missing keys", || {
             let warnings = cluster.node_status("a1")?.warnings;

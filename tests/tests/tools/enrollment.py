@@ -9,6 +9,8 @@ import subprocess
 import sys
 import tempfile
 import time
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from injector.system import TIMEOUT_S, wait_until
@@ -22,6 +24,9 @@ HOSTS = {"gateway": "gateway@a", "witness": "witness@c", "a2": "node@a", "b1": "
 NETWORK = f"127.{random.randrange(200, 250)}.{random.randrange(256)}"
 ADDRESSES = {name: f"{NETWORK}.{number}" for number, name in enumerate(["a1", *HOSTS, "spare"], 1)}
 LIFETIME_S = 120
+DOCS = Path(__file__).resolve().parents[3] / "docs"
+ADMINISTRATION = Path(".config/pacsvault")
+SHARES = "share-1.txt share-4.txt share-5.txt"
 PROCESSES = {}
 ENVIRONMENT = {}
 
@@ -74,7 +79,7 @@ def volumes(name):
     return {Path(volume["path"]).name: volume["id"] for volume in nodes().get(name, {}).get("volumes", [])}
 
 
-def store():
+def store(study="1.1"):
     modality = AE("CT1")
     modality.add_requested_context(RawDataStorage, ExplicitVRLittleEndian)
     association = modality.associate(ADDRESSES["gateway"], 11112)
@@ -82,12 +87,36 @@ def store():
         return False
     instance = Dataset()
     instance.update({"SOPClassUID": RawDataStorage, "SOPInstanceUID": generate_uid(), "PatientID": "7"})
-    instance.update({"StudyInstanceUID": "1.1", "SeriesInstanceUID": "1.1.1"})
+    instance.update({"StudyInstanceUID": study, "SeriesInstanceUID": f"{study}.1"})
     instance.file_meta = FileMetaDataset()
     instance.file_meta.TransferSyntaxUID = ExplicitVRLittleEndian
     status = association.send_c_store(instance).get("Status")
     association.release()
     return status == 0
+
+
+def retrieve():
+    secret = (config_of("gateway").with_suffix("") / "web-token").read_text().strip()
+    headers = {"Authorization": f"Bearer {secret}", "Accept": 'multipart/related; type="application/dicom"; transfer-syntax=*'}
+    request = urllib.request.Request(f"http://{ADDRESSES['gateway']}:8042/dicom-web/studies/1.0", headers=headers)
+    return b"DICM" in urllib.request.urlopen(request).read()
+
+
+def follow_under_load(page, heading):
+    """Runs the commands of a section of the documentation, during which no store or retrieval may fail."""
+    script = (DOCS / page).read_text().split(f"{heading}\n")[1].split("```sh\n")[1].split("```")[0]
+    environment = {**ENVIRONMENT, "PATH": f"{BIN_DIR}:{os.environ['PATH']}"}
+    with ThreadPoolExecutor() as pool:
+        result = pool.submit(subprocess.run, ["bash", "-ec", script], env=environment)
+        while not result.done():
+            assert store() and retrieve()
+            time.sleep(0.2)
+    result.result().check_returncode()
+
+
+def enroll(holder, directory, creator=""):
+    run(f"cluster host join {token(f'{holder} {creator}')} --out {directory}")
+    return f"--config {directory}/config.toml"
 
 
 def hosts_join_with_one_command_each():
@@ -96,13 +125,14 @@ def hosts_join_with_one_command_each():
     wait_until("the first configuration file", lambda: config_of("a1") or PROCESSES["create"].poll())
     start("a1")
     assert PROCESSES.pop("create").wait() == 0
-    run(f"cluster config set certificates.lifetime {LIFETIME_S}s")
+    run(f"cluster config set certificates.lifetime={LIFETIME_S}s healing.down_after=5s")
     tokens = map(json.loads, run(f"cluster host token {' '.join(HOSTS.values())} --json").splitlines())
     for name, issued in zip(HOSTS, tokens):
         run(f"cluster host join {issued['token']} {host_options(name, issued['role'])}")
         start(name)
     run("gateway peer add CT1 --source-addresses 127.0.0.0/8 --allow store")
-    wait_until("the first C-STORE", store)
+    run("access grant web/token reader")
+    wait_until("the first C-STORE", lambda: store("1.0"))
     run(f"cluster host join {issued['token']} {host_options('spare')}", "already used by b2")
 
 
@@ -111,6 +141,80 @@ def hosts_receive_only_the_secrets_of_their_role():
         files = set(os.listdir(config_of(name).with_suffix(""))) - {"host.members"}
         assert files == {"ca.pem", "host.pem", "host.key"} | secrets
     assert "gateway-complete-keyring" not in run("security check --json", fails="")
+
+
+def administration_directory_has_only_the_key_of_its_administrator():
+    files = set(os.listdir(ADMINISTRATION / "pki")) - {"operator-admin.members"}
+    assert files == {"ca.pem", "operator-admin.pem", "operator-admin.key"}
+    assert "recovery-secrets-on-machine" in run("security check --json", fails="")
+    for share in (ADMINISTRATION / "shares").iterdir():
+        share.rename(share.name)
+    assert "recovery-secrets-on-machine" not in run("security check --json", fails="")
+    Path("password").write_text("secret")
+    run(f"security key backup --password-file password {SHARES}")
+    run(f"security key restore {ADMINISTRATION}/keys.bundle --out restored {SHARES}")
+    assert {"ca.key", "host-ca.key", "repository-password"} < set(os.listdir("restored"))
+
+
+def name_is_bound_to_one_key():
+    require_approval("no second approver")
+    duplicate = token("operator/alice")
+    alice = enroll("operator/alice", "alice")
+    run(f"cluster host join {duplicate} --out mallory", "another join token")
+    run(f"cluster host join {token('operator/alice', 'PV-APPROVAL-REQUIRED')} --out mallory", "awaits approval")
+    run("access grant operator/alice operator access-admin --all-tenants --unattended")
+    run("security pki issue restored --role operator alice")
+    run("access list --cert restored/operator-alice.pem --key restored/operator-alice.key", "another key")
+
+    # Her own tokens lead to the CA through hers.
+    run("access grant backup/nightly backup --all-tenants")
+    run("access grant gateway/ris reader")
+    run(f"ls {enroll('backup/nightly', 'nightly', alice)}")
+    run(f"study get 1.0 --out copy {enroll('application/ris', 'ris', alice)}")
+    assert [path.parts[0] for path in Path().glob("*/pki/keyring.toml")] == ["nightly"]
+
+
+def active_generation():
+    return json.loads(run("security key status --json"))["active_generation"]
+
+
+def new_keys_are_used_when_every_host_has_them():
+    kill("b2")
+    follow_under_load("runbooks/rotate-keys.md", "## Resolution")
+    start("b2")
+    awaited = lambda: json.loads(run("security key status --json"))["awaited"]
+    wait_until("the keyring of the restarted node", lambda: awaited() == ["backup/nightly"])
+    assert active_generation() == 1
+    run("ls --config nightly/config.toml")
+    wait_until("the activation", lambda: active_generation() == 2 and store() and retrieve())
+    wait_until("the retirement", lambda: "Retired" in run("security key retire", fails=""))
+    keyrings = [config_of(name).with_suffix("") / "keyring.toml" for name in ["a1", "b2", "gateway"]]
+    wait_until("the removal of the old keys", lambda: not any("number = 1" in path.read_text() for path in keyrings))
+    assert store() and retrieve()
+
+
+def hosts_that_miss_a_ca_rotation_catch_up():
+    kill("b2")
+    wait_until("the node is down", lambda: is_marked_down("b2"))
+    follow_under_load("operations/certificates.md", "## Rotate the CA")
+    start("b2")
+    wait_until("the restarted node", lambda: "b2" in nodes())
+    assert len({(config_of(name).with_suffix("") / "host-ca.key").read_text() for name in ["a1", "b1", "b2"]}) == 1
+    for line in ["access list --config alice", "ls --config nightly", "ls --config ris"]:
+        run(f"{line}/config.toml")
+    run("security pki issue restored --role operator intruder")
+    run("status --ca restored/ca.pem --cert restored/operator-intruder.pem --key restored/operator-intruder.key", "certificate")
+    shutil.rmtree("restored")
+    run(f"security key restore {ADMINISTRATION}/keys.bundle --out restored {SHARES}")
+
+
+def shares_replace_the_stolen_key_of_an_approver():
+    lines = run(f"access policy reset --admin operator/admin --enroll operator/alice {SHARES} --json").splitlines()
+    run("access list --config alice/config.toml", "another key")
+    run(f"cluster host join {json.loads(lines[0])['token']} --out alice-2")
+    request, issued = map(json.loads, run("cluster host token auditor/carol --json", "PV-APPROVAL-REQUIRED").splitlines())
+    run(f"access approval approve {request['request']} --config alice-2/config.toml")
+    run(f"cluster host join {issued['token']} --out carol")
 
 
 def bad_token_leaves_nothing_behind():
@@ -128,7 +232,7 @@ def certificate_alone_cannot_join():
     config = config_of("spare")
     config.write_text(config.read_text().replace('site = "a"', 'site = "b"'))
     run(f"--config {config}", "differ from those of its join token", "pacsvault-node")
-    pki = Path(".config/pacsvault/pki")
+    pki = Path("restored")
     run(f"security pki issue {pki} --role node spare")
     for extension in ["pem", "key"]:
         shutil.copy(pki / f"node-spare.{extension}", config.with_suffix("") / f"host.{extension}")
@@ -156,7 +260,6 @@ def only_the_enrolled_key_of_a_node_obtains_a_certificate():
 
 
 def reinstalled_node_keeps_its_name_and_its_disks():
-    run("cluster config set healing.down_after=5s")
     for name, lost in [("a2", "a2"), ("b2", "b2/etc"), ("witness", "witness")]:
         old = volumes(name)
         kill(name)
@@ -168,7 +271,6 @@ def reinstalled_node_keeps_its_name_and_its_disks():
         run(f"cluster host join {token(HOSTS[name])} {join}")
         start(name)
         wait_until("the former volumes", lambda: name in nodes() and volumes(name) == old and not is_marked_down(name))
-    run("cluster config unset healing.down_after")
 
 
 def is_marked_down(name):
@@ -176,12 +278,13 @@ def is_marked_down(name):
     return any(node["name"] == name and node["layout_state"] == "down" for node in status.get("nodes", []))
 
 
-def token_waits_for_approval():
+def require_approval(fails=None):
     Path("policy.toml").write_text(run("access policy show") + '[[tenants]]\nname = "main"\nrequire_approval = true\n')
-    run("access policy apply policy.toml --yes", "no second approver")
-    with open("policy.toml", "a") as file:
-        file.write('[[grants]]\nsubject = "operator/second"\ntenant = "*"\nroles = ["access-admin"]\nunattended = true\n')
-    run("access policy apply policy.toml --yes")
+    run("access policy apply policy.toml --yes", fails)
+
+
+def token_waits_for_approval():
+    require_approval()
     run(f"cluster host join {token('gateway@b', 'PV-APPROVAL-REQUIRED')} --root late --name late", "awaits approval")
 
 
@@ -222,9 +325,10 @@ def no_store_fails_during_three_certificate_lifetimes():
 def cluster_starts_with_expired_certificates_and_without_its_first_node():
     kill(*list(PROCESSES))
     ENVIRONMENT.update(LD_PRELOAD=LIBFAKETIME, FAKETIME="+10m", FAKETIME_DONT_FAKE_MONOTONIC="1")
-    for name in ["a2", "b1", "b2", "spare"]:
+    for name in ["a2", "b1", "b2"]:
         start(name)
-    wait_until("the storage nodes", lambda: len(nodes()) == 4)
+    wait_until("the storage nodes", lambda: len(nodes()) == 3)
+    start("spare")
     start("witness")
     start("gateway")
     wait_until("all hosts", lambda: "witness" in nodes() and store())
@@ -236,11 +340,16 @@ with tempfile.TemporaryDirectory(dir=Path.cwd()) as directory:
     try:
         hosts_join_with_one_command_each()
         hosts_receive_only_the_secrets_of_their_role()
+        administration_directory_has_only_the_key_of_its_administrator()
+        name_is_bound_to_one_key()
+        new_keys_are_used_when_every_host_has_them()
+        hosts_that_miss_a_ca_rotation_catch_up()
         bad_token_leaves_nothing_behind()
         certificate_alone_cannot_join()
         only_the_enrolled_key_of_a_node_obtains_a_certificate()
         reinstalled_node_keeps_its_name_and_its_disks()
         token_waits_for_approval()
+        shares_replace_the_stolen_key_of_an_approver()
         if "--full" in sys.argv:
             no_store_fails_during_three_certificate_lifetimes()
         disks_come_and_go_without_a_restart()

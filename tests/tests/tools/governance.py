@@ -921,7 +921,7 @@ def retention():
         for entry in read_toml("pki/keyring.toml")["secrets"]["generations"]
     }
     content_key(generations(), "main/1.2/1.2.1/1.2.1.1", old.write_id, old.encryption.key)
-    run_cli("security key rotate --activate-after 100ms")
+    run_cli("security key rotate")
     wait_until("the old generation is retired", lambda: run("security key retire") and list(generations()) == [2], seconds=180)
     run_cli("study get 1.1 --out rotated", cert="gateway-demo")
 

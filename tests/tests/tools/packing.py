@@ -633,7 +633,7 @@ def responses_are_the_same_while_a_site_is_down():
 @step
 def packs_are_readable_after_their_key_generation_is_retired():
     study = reference_study()
-    run_cli("security key rotate --activate-after 100ms")
+    run_cli("security key rotate")
 
     def is_retired():
         run("security key retire")

@@ -72,7 +72,7 @@ attack() {
   erase_held_study 2 mallory accomplice
 
   # Compromised hosts invent two curators. That fails on a witness, but succeeds on a storage node.
-  pacsvault security pki rotate-ca pki rogue
+  pacsvault security pki init rogue --replace --ca-dir pki
   for name in ghost-1 ghost-2; do pacsvault security pki issue rogue --role operator $name; done
   cp rogue/operator-ghost-* pki/
   cat pki/ca.pem rogue/ca.pem > pki/both.pem

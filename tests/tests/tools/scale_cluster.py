@@ -7,7 +7,6 @@ import json
 import os
 import re
 import select
-import shlex
 import shutil
 import signal
 import subprocess
@@ -79,8 +78,8 @@ class ScaleCluster(Testbed):
     def create(self):
         super().create()
         self.cli("access grant operator/admin reader writer reconciler curator auditor --all-tenants --unattended")
-        for role in ("gateway", "backup"):
-            self.cli(f"security pki issue '{self.pki}' --role {role} bench")
+        self.enroll_client("application/bench", "--tenants main")
+        self.enroll_client("backup/bench")
         self.cli("access grant gateway/bench reader writer")
         self.cli("access grant backup/bench backup --all-tenants")
         (self.directory / "password").write_text("benchmark")
@@ -88,9 +87,8 @@ class ScaleCluster(Testbed):
     def create_with_keys_of(self, other):
         """Creates an empty cluster as in the runbook for disaster recovery."""
         (self.pki.parent / "shares").mkdir(parents=True)
-        bundle = shutil.copy(other.pki.with_name("keys.bundle"), self.pki.parent)
-        shares = shlex.join(map(str, other.pki.parent.glob("shares/share-*")))
-        self.cli(f"security key restore '{bundle}' --out '{self.pki}' {shares}")
+        shutil.copy(other.bundle, self.bundle)
+        self.cli(f"security key restore '{self.bundle}' --out '{self.pki}' {other.shares}")
         super().create()
         self.cli("access grant operator/admin reader --all-tenants")
 
@@ -117,7 +115,7 @@ class ScaleCluster(Testbed):
             self.cli(f"cluster transfer-leader {leader.name}")
 
     def acting_as(self, role):
-        return f"--cert '{self.pki}/{role}-bench.pem' --key '{self.pki}/{role}-bench.key'"
+        return f"--config '{self.directory}/{role.replace('gateway', 'application')}-bench/config.toml'"
 
     def repository_options(self):
         return f"--repo '{self.directory}/backup' --password-file '{self.directory}/password'"
@@ -244,5 +242,3 @@ class ScaleCluster(Testbed):
         if not self.select("node", site="c"):
             self.join(f"c{int(name[1:]) + 1}", "c", "node")
         wait_until("the new node", lambda: self.is_up() and is_down(), TASK_TIMEOUT_S, 1)
-        config = self.pki.with_name("config.toml")
-        config.write_text(re.sub(r"endpoints = .*", f"endpoints = {sorted(self.endpoints())}", config.read_text()))

@@ -1,28 +1,42 @@
 //! The `cluster create` command. Each step is skipped if its result exists, so that the command can
-//! be repeated, and can use keys that were restored for a disaster recovery.
+//! be repeated, and can use an external CA or keys that were restored for a disaster recovery.
 
 use std::{fs, os::unix::fs::DirBuilderExt, path::Path, time::Duration};
 
-use pacsvault_admin::{discovery, installation::Installation};
+use pacsvault_admin::{
+    discovery,
+    installation::{CLIENT_CONFIG_FILE, Installation, client_config_text},
+    key_bundle::{self, CA_KEY_FILE},
+    keyring,
+};
 use pacsvault_cli::dev::command::run_cli;
 use pacsvault_cli_args::host::CreateCluster;
 use pacsvault_client::{Client, Config, Settings};
+use pacsvault_keys::{
+    SignedTrust,
+    bundle::parse_cluster_id,
+    file::{KEYRING_FILE, ROOT_KEY_FILE},
+};
 use pacsvault_model::{
     config::CertificatesConfig,
     ids::SiteName,
     wire::v1::{self, HostRole, host_command::Kind},
 };
 use pacsvault_ports::peer::{ErrorCode, InitCluster, PeerExt, Target};
-use pacsvault_runtime::wall_now;
+use pacsvault_runtime::{
+    files::{self, IfExists},
+    wall_now,
+};
 use pacsvault_security::{
-    Identity, Role,
+    Authority, Identity, Role, TrustStore, endorsement,
     enrollment::parse_chain,
-    pki::{HostAuthority, generate_host_key},
+    identity::key_digest,
+    pki::{HOST_CA_FILE, HostAuthority, generate_host_key},
 };
 
 use super::membership::validate_profiles;
 use crate::{
-    commands::host::{describe_host, read_node, setup_failure, start, to_command},
+    commands::host::{client_dir, describe_host, read_node, setup_failure, start, to_command},
     context::Context,
     failure::Failure,
     output::{path_text, report_done},
@@ -30,8 +44,7 @@ use crate::{
 
 const START_TIMEOUT: Duration = Duration::from_secs(300);
 /// The files of the administration directory, and the commands that create them.
-const STEPS: [(&str, &str); 5] = [
-    ("pki/ca.pem", "security pki init pki"),
+const STEPS: [(&str, &str); 4] = [
     ("pki/host-ca.key", "security pki host-ca pki"),
     (
         "shares",
@@ -62,16 +75,10 @@ pub async fn run(context: &Context, args: CreateCluster) -> Result<(), Failure> 
         .parse()
         .map_err(|error| Failure::usage(format!("set --site to the site of this host: {error}")))?;
     let installation = describe_host(args.host, HostRole::Node, &[])?;
-    let dir = args
-        .out
-        .or_else(|| Some(std::env::home_dir()?.join(".config/pacsvault")))
-        .ok_or_else(|| Failure::usage("set --out"))?;
-    let client_config = dir.join("config.toml");
+    let dir = client_dir(args.out)?;
+    let client_config = dir.join(CLIENT_CONFIG_FILE);
     let endpoint = installation.endpoint();
-    let settings = format!(
-        "endpoints = [\"{endpoint}\"]\nca = \"pki/ca.pem\"\ncert = \"pki/operator-admin.pem\"\n\
-         key = \"pki/operator-admin.key\"\n"
-    );
+    let settings = client_config_text(std::slice::from_ref(&endpoint), "operator-admin");
     if fs::read_to_string(&client_config).is_ok_and(|existing| existing != settings) {
         return Err(Failure::usage(format!(
             "{} belongs to another cluster; choose a directory with --out",
@@ -89,17 +96,20 @@ pub async fn run(context: &Context, args: CreateCluster) -> Result<(), Failure> 
             .mode(0o700)
             .create(&dir)
             .map_err(setup_failure)?;
+        create_keys(&dir)?;
         for (file, command) in STEPS {
             if !dir.join(file).exists() {
                 run_cli(&dir, command.split(' ')).await?;
             }
         }
+        check_bundle(&dir)?;
         fs::write(&client_config, settings).map_err(setup_failure)?;
     }
     let client = Client::connect(Config::try_from(Settings::from_file(&client_config)?)?)?;
     if !is_installed {
         install(&installation, &client, &dir, &site)?;
     }
+    delete_secrets(&dir)?;
     start(&installation)?;
 
     discovery::wait(&client, &endpoint, &[], START_TIMEOUT, |_| ()).await?;
@@ -127,22 +137,87 @@ pub async fn run(context: &Context, args: CreateCluster) -> Result<(), Failure> 
         host.site = node.site.to_string();
         host.set_role(HostRole::Node);
     }
-    client
-        .governance()
-        .execute(&[to_command(Kind::Admit(host))])
-        .await?;
+    let credentials = client.credentials();
+    let mut administrator = v1::Host {
+        name: credentials.identity().name.clone(),
+        key: key_digest(credentials.chain())?.0.to_vec().into(),
+        endorsement: endorsement::of_chain(credentials.chain()),
+        ..Default::default()
+    };
+    administrator.set_role(HostRole::Operator);
+    let commands = [host, administrator].map(|host| to_command(Kind::Admit(host)));
+    client.governance().execute(&commands).await?;
     let dir = path_text(&dir);
     report_done(
         context.out,
         format!(
             "Created the cluster, with {} as its first node.\n\n\
              If you lose the keys, you lose all data. Give each file in {dir}/shares to a different\n\
-             person, with a copy of {dir}/keys.bundle. When the other hosts have joined, move\n\
-             {dir} off this server.\n\n\
+             person, with a copy of {dir}/keys.bundle, and then delete the shares. When the other\n\
+             hosts have joined, move {dir} off this server.\n\n\
              Add hosts with `pacsvault cluster host token ROLE@SITE...`.",
             installation.name
         ),
     )
+}
+
+/// Creates the CA and the encryption keys unless they exist, and signs the CA with a new root key.
+fn create_keys(dir: &Path) -> Result<(), Failure> {
+    let pki = dir.join("pki");
+    let ca_path = pki.join("ca.pem");
+    let keyring_path = pki.join(KEYRING_FILE);
+    if !ca_path.exists() {
+        keyring::check_absent(&pki)?;
+        Authority::create(&pki, wall_now())?;
+    }
+    let ca = fs::read_to_string(&ca_path).map_err(setup_failure)?;
+    let is_signed = SignedTrust::parse(&ca).is_some();
+    if !keyring_path.exists() {
+        if is_signed || key_bundle::default_path(&ca_path).exists() {
+            return Err(Failure::usage(format!(
+                "{} belongs to an existing cluster",
+                path_text(dir)
+            ))
+            .with_hint(
+                "choose a directory with --out, or see docs/runbooks/disaster-recovery.md",
+            ));
+        }
+        keyring::create(&pki, TrustStore::parse(&ca, "ca.pem")?.cluster())?;
+    }
+    if !is_signed && pki.join(ROOT_KEY_FILE).exists() {
+        let signed = SignedTrust::sign(&keyring::load_root_key(&keyring_path)?, &ca, "", 1);
+        files::write(&ca_path, signed.as_bytes(), 0o644, IfExists::Replace)
+            .map_err(setup_failure)?;
+    }
+    Ok(())
+}
+
+/// Fails if a bundle that already existed is not a substitute for the secrets in the directory.
+fn check_bundle(dir: &Path) -> Result<(), Failure> {
+    let path = dir.join("keys.bundle");
+    let keyring = keyring::load(&dir.join("pki").join(KEYRING_FILE))?.keyring;
+    let text = fs::read_to_string(&path).map_err(setup_failure)?;
+    if parse_cluster_id(&text) == Some(keyring.cluster) {
+        return Ok(());
+    }
+    let text = format!("{} belongs to another cluster", path_text(&path));
+    Err(Failure::usage(text).with_hint("move it and the directory `shares` elsewhere"))
+}
+
+/// Deletes the secrets that the bundle and the shares now hold. A restored keyring, which has no root
+/// key next to it, is kept for the recovery.
+fn delete_secrets(dir: &Path) -> Result<(), Failure> {
+    let pki = dir.join("pki");
+    let keyring = pki.join(ROOT_KEY_FILE).exists().then_some(KEYRING_FILE);
+    for name in keyring
+        .into_iter()
+        .chain([ROOT_KEY_FILE, CA_KEY_FILE, HOST_CA_FILE])
+    {
+        if pki.join(name).exists() {
+            fs::remove_file(pki.join(name)).map_err(setup_failure)?;
+        }
+    }
+    Ok(())
 }
 
 fn install(
@@ -153,7 +228,7 @@ fn install(
 ) -> Result<(), Failure> {
     let credentials = client.credentials();
     let authority = HostAuthority::open(&client.config().ca)?;
-    let key = generate_host_key(&installation.address)?;
+    let key = generate_host_key(Some(&installation.address))?;
     let identity = Identity::new(
         credentials.cluster(),
         Role::Node,
@@ -163,6 +238,7 @@ fn install(
         certificate: authority.certify(
             &identity,
             &parse_chain(&key.certificate_pem)?[0],
+            None,
             wall_now(),
             CertificatesConfig::default().lifetime,
         )?,

@@ -21,11 +21,12 @@ pub fn backup(context: &Context, path: &Path, args: &KeyBackup) -> Result<(), Fa
         password_file: args.password_file.as_deref(),
         extra_files: &args.include,
     };
-    let names = key_bundle::create(path, &args.out, &options, print_omission)?;
-    context.out.print(&BundleCreated {
-        path: &args.out,
-        names,
-    });
+    let out = args
+        .out
+        .clone()
+        .unwrap_or_else(|| key_bundle::default_path(path));
+    let names = key_bundle::create(path, &out, &options, print_omission)?;
+    context.out.print(&BundleCreated { path: &out, names });
     Ok(())
 }
 

@@ -1,5 +1,5 @@
-//! The `key` commands, which manage encryption keys. Only `status` and `retire` contact the
-//! cluster.
+//! The `key` commands, which manage encryption keys. Only `status`, `rotate` and `retire`
+//! contact the cluster.
 //!
 //! # Invariants
 //!
@@ -10,18 +10,23 @@ mod bundle;
 
 use std::{
     collections::BTreeMap,
+    fs,
     path::{Path, PathBuf},
 };
 
-use pacsvault_admin::keyring::{self, Retirement, ShareExport, load};
+use pacsvault_admin::{
+    keyring::{self, Retirement, ShareExport, load},
+    rotation::{self, KeyRotation},
+};
 use pacsvault_cli_args::{Key, Provider as ProviderArgs};
-use pacsvault_keys::{Keyring, KeyringFile, Provider};
-use pacsvault_model::ids::{ClusterId, WallMillis};
+use pacsvault_keys::{Keyring, KeyringFile, Provider, SignedTrust, file::KEYRING_FILE};
+use pacsvault_model::{text::list_text, wire::v1};
 use pacsvault_ports::peer::ErrorCode;
-use pacsvault_runtime::{files::IfExists, wall_now};
+use pacsvault_runtime::files::IfExists;
 use serde_json::{Value, json};
 
 use crate::{
+    commands::shared::keyring::{Progress, find_bundle},
     context::Context,
     failure::Failure,
     output::{
@@ -29,9 +34,9 @@ use crate::{
     },
 };
 
-/// The instruction that is printed after every change to the keyring.
-const DISTRIBUTE_KEYRING_HINT: &str = "Distribute the updated keyring.toml to all nodes, and renew the keyring of each gateway with \
-     `pacsvault security key restrict`. Running processes reload their keyring automatically.";
+/// The instruction that follows a change to a keyring that the hosts do not fetch automatically.
+const DISTRIBUTE_KEYRING_HINT: &str = "Put the updated keyring.toml into the Kubernetes Secret; see \
+     docs/operations/kubernetes/keys.md.";
 
 pub async fn run(context: &Context, command: Key) -> Result<(), Failure> {
     let keyring_path = || {
@@ -39,13 +44,13 @@ pub async fn run(context: &Context, command: Key) -> Result<(), Failure> {
             let text = "no keyring is configured; specify one with --keyring FILE, for example \
                         pki/keyring.toml";
             Failure::usage(text).with_hint(
-                "create a keyring with `pacsvault security pki init`, or recover a lost one with \
-                 `pacsvault security key import`",
+                "a storage node has one in /etc/pacsvault/node, and `pacsvault security key restore` \
+                 extracts one from the key bundle",
             )
         })
     };
     match command {
-        Key::Status => print_status(context, &keyring_path()?).await,
+        Key::Status => print_status(context, context.settings()?.keyring().as_deref()).await,
         Key::Restrict { tenants, out } => {
             let restricted = keyring::restrict(&keyring_path()?, &tenants, &out)?;
             context.out.print(&KeyringRestricted {
@@ -70,13 +75,29 @@ pub async fn run(context: &Context, command: Key) -> Result<(), Failure> {
                 "Wrote the key. Set key_file in [object_store] to its path.",
             )
         }
-        Key::Retire { force } => retire(context, &keyring_path()?, force).await,
-        Key::Rotate {
-            activate_after: delay,
-        } => {
-            let active_from =
-                WallMillis(wall_now().0 + u64::try_from(delay.as_millis()).unwrap_or(u64::MAX));
-            rotate(context, &keyring_path()?, active_from)
+        Key::Retire { force } => {
+            let client = context.connect()?;
+            let path = client.config().keyring.as_deref();
+            context
+                .out
+                .print(&keyring::retire(&client, path, force).await?);
+            if !has_signed_ca(context)? {
+                eprint_line(DISTRIBUTE_KEYRING_HINT);
+            }
+            Ok(())
+        }
+        Key::Rotate { shares, bundle } if has_signed_ca(context)? => {
+            rotate(context, &shares, bundle).await
+        }
+        Key::Rotate { shares, .. } => {
+            let generation = keyring::rotate(&keyring_path()?, &shares)?;
+            let awaited = vec!["all hosts".to_owned()];
+            context.out.print(&KeyRotation {
+                generation,
+                awaited,
+            });
+            eprint_line(DISTRIBUTE_KEYRING_HINT);
+            Ok(())
         }
         Key::Export {
             shares,
@@ -86,7 +107,15 @@ pub async fn run(context: &Context, command: Key) -> Result<(), Failure> {
         Key::Import { files, generations } => {
             import(context, &keyring_path()?, &files, generations)
         }
-        Key::Backup(args) => bundle::backup(context, &keyring_path()?, &args),
+        Key::Backup(args) => {
+            // An administration directory has its keyring only in the bundle.
+            let next_to_ca = context
+                .settings()?
+                .ca
+                .map(|ca| ca.with_file_name(KEYRING_FILE));
+            let path = keyring_path().or_else(|failure| next_to_ca.ok_or(failure))?;
+            bundle::backup(context, &path, &args)
+        }
         Key::Restore {
             bundle,
             shares,
@@ -110,50 +139,69 @@ fn tenant_names(keyring: &Keyring) -> Option<Vec<String>> {
     Some(tenants.iter().map(ToString::to_string).collect())
 }
 
-async fn print_status(context: &Context, path: &Path) -> Result<(), Failure> {
-    let keyring_file = load(path)?;
-    // The state of the local keyring is printed even if the cluster is unreachable.
-    let in_use = match context.connect() {
-        Ok(client) => client.admin().keys_in_use().await.map_err(Failure::from),
-        Err(failure) => Err(failure),
+/// Returns whether the cluster comes from `cluster create`, so that its hosts fetch their keys.
+fn has_signed_ca(context: &Context) -> Result<bool, Failure> {
+    let text = context
+        .settings()?
+        .ca
+        .and_then(|ca| fs::read_to_string(ca).ok());
+    Ok(text.is_some_and(|text| SignedTrust::parse(&text).is_some()))
+}
+
+async fn print_status(context: &Context, path: Option<&Path>) -> Result<(), Failure> {
+    let file = path.map(load).transpose()?;
+    let query = async {
+        let client = context.connect()?;
+        let report = client.admin().check_health().await?;
+        Ok::<_, Failure>((report, client.admin().keys_in_use().await?))
     };
-    let in_use = in_use
-        .inspect_err(|failure| {
+    let cluster = match query.await {
+        Ok(cluster) => Some(cluster),
+        Err(failure) if file.is_none() => return Err(failure),
+        // The state of a local keyring is printed even if the cluster is unreachable.
+        Err(failure) => {
             eprint_line(format!(
                 "warning: cannot determine which key generations are in use: {}",
                 failure.message
-            ))
-        })
-        .ok();
-    let status = KeyStatus::new(path, &keyring_file, in_use.as_ref());
+            ));
+            None
+        }
+    };
+    let status = KeyStatus::new(path.zip(file), cluster);
     context.out.print(&status);
     match status.missing_generations.as_slice() {
         [] => Ok(()),
         missing => {
             let text = format!(
-                "this keyring cannot decrypt all stored data: key generations {missing:?} are \
+                "the keyring cannot decrypt all stored data: key generations {missing:?} are \
                  missing"
             );
             Err(Failure::new(ErrorCode::KeysUnavailable, text)
-                .with_hint("use the latest keyring.toml of this cluster"))
+                .with_hint("see docs/runbooks/keyring-outdated.md"))
         }
     }
 }
 
-fn rotate(context: &Context, path: &Path, active_from: WallMillis) -> Result<(), Failure> {
-    let generation = keyring::rotate(path, active_from)?;
-    context.out.print(&KeyRotated {
-        path,
-        generation,
-        active_from,
-    });
-    Ok(())
-}
-
-async fn retire(context: &Context, path: &Path, force: bool) -> Result<(), Failure> {
-    let keyring_file = load(path)?;
-    let retirement = keyring::retire(&context.connect()?, path, keyring_file, force).await?;
-    context.out.print(&retirement);
+async fn rotate(
+    context: &Context,
+    shares: &[PathBuf],
+    bundle: Option<PathBuf>,
+) -> Result<(), Failure> {
+    if shares.is_empty() {
+        return Err(Failure::usage(
+            "pass the files of the recovery shares, or `-` to type them",
+        ));
+    }
+    let client = context.connect()?;
+    let bundle = find_bundle(&client, bundle)?;
+    let progress = Progress::default();
+    let on_progress = |awaited: &[String]| progress.show("fetch the new keys", awaited);
+    let rotation = rotation::rotate_keys(&client, shares, &bundle, on_progress).await?;
+    context.out.print(&rotation);
+    eprint_line(format!(
+        "Give each holder of a share the new {}.",
+        path_text(&bundle)
+    ));
     Ok(())
 }
 
@@ -179,10 +227,10 @@ fn export(
         return Ok(());
     }
     export.record_delivery()?;
-    eprint_line(format!(
-        "{DISTRIBUTE_KEYRING_HINT} This clears the warning in `pacsvault status`.\nYou can delete \
-         recovery.key after you have stored the shares safely and run `pacsvault security key backup`."
-    ));
+    eprint_line(
+        "You can delete recovery.key after you have stored the shares safely and run `pacsvault \
+         security key backup`.",
+    );
     Ok(())
 }
 
@@ -237,126 +285,95 @@ fn set_provider(
     Ok(())
 }
 
-/// The state of a keyring, compared with the key generations that the cluster uses.
+/// The key generations of a local keyring or of the nodes, and their use by the cluster.
 struct KeyStatus<'a> {
-    path: &'a Path,
-    cluster: ClusterId,
-    /// `None` if the keyring has the keys of all tenants.
-    tenants: Option<Vec<String>>,
-    provider: String,
-    exported_at: Option<String>,
-    active_generation: u32,
-    generations: Vec<GenerationStatus>,
+    file: Option<(&'a Path, KeyringFile)>,
+    /// `None` if the cluster could not be queried.
+    active_generation: Option<u32>,
+    /// The number of object versions that use each generation, if the cluster could be queried.
+    generations: Vec<(u32, Option<u64>)>,
     /// The generations that stored data needs, but that the keyring does not contain.
     missing_generations: Vec<u32>,
-}
-
-/// One key generation of a keyring.
-struct GenerationStatus {
-    number: u32,
-    active_from: WallMillis,
-    /// The number of object versions that use the generation, or `None` if the cluster could not be
-    /// queried.
-    versions: Option<u64>,
+    /// The hosts that lack the newest generation.
+    awaited: Vec<String>,
 }
 
 impl<'a> KeyStatus<'a> {
-    /// Compares `keyring_file` with `in_use`, which maps each generation to the number of object
-    /// versions that use it. `in_use` is `None` if the cluster could not be queried.
+    /// `cluster` has the number of object versions that use each generation.
     fn new(
-        path: &'a Path,
-        keyring_file: &KeyringFile,
-        in_use: Option<&BTreeMap<u32, u64>>,
+        file: Option<(&'a Path, KeyringFile)>,
+        cluster: Option<(v1::HealthReport, BTreeMap<u32, u64>)>,
     ) -> Self {
-        let KeyringFile { keyring, provider } = keyring_file;
-        let generations = keyring
-            .generations
-            .iter()
-            .map(|(number, generation)| GenerationStatus {
-                number: *number,
-                active_from: generation.active_from,
-                versions: in_use.map(|in_use| in_use.get(number).copied().unwrap_or(0)),
-            });
-        let needed = in_use.into_iter().flat_map(BTreeMap::keys).copied();
+        let (report, in_use) = cluster.unzip();
+        let nodes = report.as_ref().and_then(keyring::node_keyring);
+        let numbers = match (&file, nodes) {
+            (Some((_, file)), _) => Vec::from_iter(file.keyring.generations.keys().copied()),
+            (None, Some(nodes)) => {
+                Vec::from_iter(nodes.oldest_generation..=nodes.newest_generation)
+            }
+            (None, None) => Vec::new(),
+        };
+        let versions = |number| Some(in_use.as_ref()?.get(&number).copied().unwrap_or(0));
+        let needed = in_use.iter().flat_map(BTreeMap::keys).copied();
         Self {
-            path,
-            cluster: keyring.cluster,
-            tenants: tenant_names(keyring),
-            provider: provider_name(provider.as_ref()),
-            exported_at: keyring.exported_at.map(|time| time_text(time.0)),
-            active_generation: keyring.active_generation(wall_now()),
-            generations: generations.collect(),
-            missing_generations: needed
-                .filter(|number| !keyring.generations.contains_key(number))
-                .collect(),
+            file,
+            active_generation: nodes.map(|nodes| nodes.active_generation),
+            generations: Vec::from_iter(numbers.iter().map(|number| (*number, versions(*number)))),
+            missing_generations: needed.filter(|number| !numbers.contains(number)).collect(),
+            awaited: report.unwrap_or_default().awaited_keyrings,
         }
     }
 }
 
 impl Report for KeyStatus<'_> {
     fn json(&self) -> Value {
-        let row = |generation: &GenerationStatus| {
-            let GenerationStatus {
-                number,
-                active_from,
-                versions,
-            } = generation;
-            json!({"number": number, "active_from": time_text(active_from.0), "versions": versions})
-        };
-        let generations: Vec<Value> = self.generations.iter().map(row).collect();
-        json!({
-            "keyring": path_text(self.path), "cluster": self.cluster.to_string(), "provider": self.provider,
-            "exported": self.exported_at, "active_generation": self.active_generation, "generations": generations,
-            "missing_generations": self.missing_generations, "tenants": self.tenants,
-        })
+        let row = |(number, versions): &(u32, Option<u64>)| json!({"number": number, "versions": versions});
+        let mut value = json!({
+            "active_generation": self.active_generation, "awaited": self.awaited,
+            "generations": Vec::from_iter(self.generations.iter().map(row)),
+            "missing_generations": self.missing_generations,
+        });
+        if let Some((path, KeyringFile { keyring, provider })) = &self.file {
+            value["keyring"] = json!(path_text(path));
+            value["cluster"] = json!(keyring.cluster.to_string());
+            value["provider"] = json!(provider_name(provider.as_ref()));
+            value["exported"] = json!(keyring.exported_at.map(|time| time_text(time.0)));
+            value["tenants"] = json!(tenant_names(keyring));
+        }
+        value
     }
 
     fn text(&self) -> String {
-        let row = |generation: &GenerationStatus| {
-            let GenerationStatus {
-                number,
-                active_from,
-                versions,
-            } = *generation;
-            let state = if number == self.active_generation {
-                "active"
-            } else {
-                ""
-            };
-            let active_from_text = if active_from.0 == 0 {
-                "cluster creation".to_owned()
-            } else {
-                time_text(active_from.0)
+        let row = |&(number, versions): &(u32, Option<u64>)| {
+            let state = match self.active_generation {
+                Some(active) if number == active => "active".to_owned(),
+                Some(active) if number > active && !self.awaited.is_empty() => {
+                    format!("waiting for {}", list_text(self.awaited.clone(), 5))
+                }
+                Some(_) | None => String::new(),
             };
             let versions = versions.map_or_else(|| "?".to_owned(), |count| count.to_string());
-            vec![
-                number.to_string(),
-                active_from_text,
-                versions,
-                state.to_owned(),
-            ]
+            vec![number.to_string(), versions, state]
         };
         let rows: Vec<Vec<String>> = self.generations.iter().map(row).collect();
-        let shares = match &self.exported_at {
-            Some(time) => format!("exported at {time}"),
+        let table = format_table(&["GENERATION", "OBJECT VERSIONS", "STATE"], &rows);
+        let Some((path, KeyringFile { keyring, provider })) = &self.file else {
+            return table;
+        };
+        let shares = match keyring.exported_at {
+            Some(time) => format!("exported at {}", time_text(time.0)),
             None => "NOT EXPORTED. If you lose the key files, all stored data is lost; run \
                      `pacsvault security key export`."
                 .to_owned(),
         };
-        let tenants = self
-            .tenants
-            .as_ref()
-            .map_or_else(|| "all".to_owned(), |tenants| tenants.join(", "));
+        let tenants =
+            tenant_names(keyring).map_or_else(|| "all".to_owned(), |names| names.join(", "));
         format!(
             "Keyring:          {}\nCluster:          {}\nTenants:          {tenants}\nKey \
-             provider:     {}\nRecovery shares:  {shares}\n\n{}",
-            path_text(self.path),
-            self.cluster,
-            self.provider,
-            format_table(
-                &["GENERATION", "ACTIVE FROM", "OBJECT VERSIONS", "STATE"],
-                &rows
-            )
+             provider:     {}\nRecovery shares:  {shares}\n\n{table}",
+            path_text(path),
+            keyring.cluster,
+            provider_name(provider.as_ref()),
         )
     }
 }
@@ -382,28 +399,21 @@ impl Report for KeyringRestricted<'_> {
     }
 }
 
-/// A new key generation.
-struct KeyRotated<'a> {
-    path: &'a Path,
-    generation: u32,
-    active_from: WallMillis,
-}
-
-impl Report for KeyRotated<'_> {
+impl Report for KeyRotation {
     fn json(&self) -> Value {
-        json!({
-            "generation": self.generation, "active_from": time_text(self.active_from.0),
-            "keyring": path_text(self.path),
-        })
+        json!({"generation": self.generation, "active": self.awaited.is_empty(), "awaited": self.awaited})
     }
 
     fn text(&self) -> String {
+        let state = if self.awaited.is_empty() {
+            "is now active".to_owned()
+        } else {
+            let hosts = list_text(self.awaited.clone(), 10);
+            format!("becomes active automatically when it has reached {hosts}")
+        };
         format!(
-            "Created key generation {}, which becomes active at {}. Complete this step before \
-             then:\n  {DISTRIBUTE_KEYRING_HINT}\n\nRun `pacsvault security key status` to follow the \
-             rewrapping of existing data.",
-            self.generation,
-            time_text(self.active_from.0)
+            "Created key generation {}, which {state}.\n`pacsvault security key status` shows the progress.",
+            self.generation
         )
     }
 }
@@ -418,10 +428,7 @@ impl Report for Retirement {
         if retired.is_empty() {
             format!("No key generation is older than the active generation ({active}).")
         } else {
-            format!(
-                "Retired key generations {retired:?}.\n\n{DISTRIBUTE_KEYRING_HINT} Then destroy \
-                 all older copies of the file."
-            )
+            format!("Retired key generations {retired:?}. Destroy all older copies of the keyring.")
         }
     }
 }
@@ -487,7 +494,7 @@ impl Report for ProviderChanged<'_> {
 
     fn text(&self) -> String {
         format!(
-            "Set the key provider of {} to {}.\n{DISTRIBUTE_KEYRING_HINT}",
+            "Set the key provider of {} to {}.",
             path_text(self.path),
             self.provider
         )

@@ -1,4 +1,4 @@
-//! The `pki` commands, which manage certificates in local files and do not contact a cluster.
+//! The `pki` commands, which manage certificates. Only `rotate-ca` contacts a cluster.
 
 mod secrets;
 
@@ -7,7 +7,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use pacsvault_admin::{keyring, kubernetes};
+use pacsvault_admin::{
+    keyring, kubernetes,
+    rotation::{self, FORMER_CA_FILE, Successor},
+};
 use pacsvault_cli_args::Pki;
 use pacsvault_keys::file::{KEYRING_FILE, ROOT_KEY_FILE};
 use pacsvault_model::ids::{ClusterId, WallMillis};
@@ -20,14 +23,27 @@ use pacsvault_security::{
 use serde_json::{Value, json};
 
 use crate::{
+    commands::shared::keyring::{Progress, find_bundle},
     context::Context,
     failure::Failure,
     output::{Listing, Report, Row, count_text, eprint_line, path_text, report_done, time_text},
 };
 
-pub fn run(context: &Context, command: Pki) -> Result<(), Failure> {
+pub async fn run(context: &Context, command: Pki) -> Result<(), Failure> {
     match command {
-        Pki::Init { dir } => {
+        Pki::Init {
+            dir,
+            ca_dir: Some(old_dir),
+            ..
+        } => {
+            Authority::open(&old_dir)?.create_successor(&dir, wall_now())?;
+            let text = format!(
+                "Created a new CA in {}. To switch to it, see docs/operations/kubernetes/keys.md.",
+                path_text(&dir)
+            );
+            report_done(context.out, text)?;
+        }
+        Pki::Init { dir, .. } => {
             keyring::check_absent(&dir)?;
             let authority = Authority::create(&dir, wall_now())?;
             keyring::create(&dir, authority.cluster())?;
@@ -117,18 +133,43 @@ pub fn run(context: &Context, command: Pki) -> Result<(), Failure> {
             return secrets::run(context, &dir, &options);
         }
         Pki::RotateCa {
-            old_dir: from,
-            new_dir: to,
-        } => {
-            let authority = Authority::open(&from)?.create_successor(&to, wall_now())?;
-            context.out.print(&AuthorityRotated {
-                cluster: authority.cluster(),
-                from: &from,
-                to: &to,
-            });
-        }
+            shares,
+            bundle,
+            ca_dir,
+        } => return rotate_ca(context, &shares, bundle, ca_dir.as_deref()).await,
     }
     Ok(())
+}
+
+async fn rotate_ca(
+    context: &Context,
+    shares: &[PathBuf],
+    bundle: Option<PathBuf>,
+    external_dir: Option<&Path>,
+) -> Result<(), Failure> {
+    let client = context.connect()?;
+    let ca = &client.config().ca;
+    let bundle = find_bundle(&client, bundle)?;
+    let successor = external_dir.map_or_else(|| Successor::generate(&client), Successor::load)?;
+    let progress = Progress::default();
+    let former = rotation::rotate_ca(&client, shares, &bundle, &successor, |step, awaited| {
+        progress.show(step, awaited);
+    })
+    .await?;
+    let former_path = ca.with_file_name(FORMER_CA_FILE);
+    fs::write(&former_path, former)
+        .map_err(|error| Failure::file("write", &former_path, &error))?;
+    report_done(
+        context.out,
+        format!(
+            "Replaced the CA. Give each holder of a share the new {}; the earlier bundles have the old \
+             CA.\nEarlier receipts, backups and audit exports verify with {}.\nPrograms that do not \
+             renew their own certificates need new files now; see \
+             docs/operations/certificates.md#renew-certificates.",
+            path_text(&bundle),
+            path_text(&former_path)
+        ),
+    )
 }
 
 /// A certificate in a file.
@@ -364,37 +405,6 @@ impl Report for CertificateRenewed {
         format!(
             "Renewed the certificate of {} {}, valid for {days} days.\n  {cert}\n  {key}",
             identity.role, identity.name
-        )
-    }
-}
-
-struct AuthorityRotated<'a> {
-    cluster: ClusterId,
-    from: &'a Path,
-    to: &'a Path,
-}
-
-impl Report for AuthorityRotated<'_> {
-    fn json(&self) -> Value {
-        json!({"cluster": self.cluster.to_string(), "ca": self.to.join("ca.pem"), "ca_key": self.to.join("ca.key")})
-    }
-
-    fn text(&self) -> String {
-        let cluster = self.cluster;
-        let from = self.from.display();
-        let to = self.to.display();
-        format!(
-            "Created a new CA for cluster {cluster}.\n  {to}/ca.pem  CA certificate\n  \
-             {to}/ca.key  CA private key, used to issue certificates; keep it secret\n\nComplete \
-             each step on all nodes, gateways and clients before you start the next one.\nNodes \
-             reload their certificates on SIGHUP. Gateways reload them automatically within 10 \
-             s.\n  1. Trust both CAs. Create this file and distribute it as ca.pem:\n       cat \
-             {to}/ca.pem {from}/ca.pem > both.pem\n  2. Renew all certificates and distribute the \
-             new files:\n       pacsvault security pki renew OUT --ca-dir {to} CERTIFICATE...\n     Enrolled \
-             hosts need `pacsvault security pki host-ca {to}` instead; see\n     \
-             docs/operations/certificates.md#rotate-the-ca.\n  3. Stop \
-             trusting the old CA: distribute {to}/ca.pem as ca.pem.\n\nKeep {from}/ca.pem. You \
-             need it to verify receipts that were signed before the rotation."
         )
     }
 }

@@ -1,9 +1,14 @@
 //! Warnings and errors of the commands that manage keys and certificates.
 
-use std::path::Path;
+use std::{
+    cell::RefCell,
+    path::{Path, PathBuf},
+};
 
-use pacsvault_admin::error::Error;
+use pacsvault_admin::{error::Error, key_bundle};
+use pacsvault_client::Client;
 use pacsvault_keys::KeyringFile;
+use pacsvault_model::text::list_text;
 use pacsvault_ports::peer::ErrorCode;
 
 use crate::{
@@ -33,6 +38,31 @@ pub fn warn_unless_shares_exported(keyring: Option<&Path>) {
         "WARNING: All data in this cluster is encrypted. If you lose the encryption keys, it is \
          permanently lost. {next_step}"
     ));
+}
+
+/// Returns the key bundle that a rotation updates.
+pub fn find_bundle(client: &Client, path: Option<PathBuf>) -> Result<PathBuf, Failure> {
+    let path = path.unwrap_or_else(|| key_bundle::default_path(&client.config().ca));
+    if path.exists() {
+        return Ok(path);
+    }
+    let text = format!("the key bundle {} does not exist", path_text(&path));
+    Err(Failure::usage(text)
+        .with_hint("pass the latest bundle with --bundle, which will hold the new keys"))
+}
+
+/// Prints what a rotation is waiting for, whenever that changes.
+#[derive(Default)]
+pub struct Progress(RefCell<String>);
+
+impl Progress {
+    pub fn show(&self, step: &str, awaited: &[String]) {
+        let hosts = list_text(awaited.to_vec(), 5);
+        let line = format!("Waiting for the hosts to {step}: {hosts}");
+        if !awaited.is_empty() && self.0.replace(line.clone()) != line {
+            eprint_line(line);
+        }
+    }
 }
 
 impl From<Error> for Failure {
@@ -66,15 +96,15 @@ impl From<Error> for Failure {
                 Self::usage(message).with_hint("run `pacsvault security key export` first")
             }
             Error::GenerationInUse => Self::usage(message).with_hint(
-                "distribute the current keyring.toml to all nodes, gateways and clients, and run \
-                 this command again after the leader has rewrapped the keys; `pacsvault security key \
-                 status` shows the progress",
+                "run this command again after the leader has rewrapped the keys; `pacsvault security \
+                 key status` shows the progress",
             ),
-Error::KeyringsNotCurrent(_) => Self::new(ErrorCode::KeysUnavailable, message).with_hint(
-                "install the current keyring everywhere and wait 20 seconds; remove a gateway that \
-                 no longer exists with `pacsvault gateway forget`; with --force, outdated processes \
-                 can no longer store data",
-),
+            Error::KeyringsNotCurrent(_) => Self::new(ErrorCode::KeysUnavailable, message).with_hint(
+                "start these hosts, or remove a gateway with `pacsvault gateway forget`; with --force, \
+                 outdated processes can no longer store data",
+            ),
+            Error::Rotation(_) => Self::new(ErrorCode::Unavailable, message)
+                .with_hint("the cluster continues to work; correct the cause, and run the command again"),
             Error::OutdatedAccessKeys(_) => Self::usage(message).with_hint(
                 "run `pacsvault access key rotate NAME` for each of them, then run this command \
                  again",

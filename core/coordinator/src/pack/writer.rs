@@ -126,7 +126,6 @@ impl<'a> PackWriter<'a> {
         let started_at = cluster.env.wall();
         let encryptor = pack_keys::begin_pack(
             &keyring,
-            started_at,
             &options.tenant,
             &options.collection,
             write_id,
@@ -213,12 +212,8 @@ impl<'a> PackWriter<'a> {
             attributes: &member.attributes,
             extent: compressed.extent,
         };
-        let metadata = pack_keys::new_member(
-            &self.keyring,
-            self.started_at,
-            &self.encryptor.content_key,
-            &description,
-        )?;
+        let metadata =
+            pack_keys::new_member(&self.keyring, &self.encryptor.content_key, &description)?;
         self.manifest.members.push(PackMember {
             key: member.key,
             version: VersionNumber(1),

@@ -146,9 +146,10 @@ async fn rewrap_moves_data_keys_to_new_generation() {
             .expect("is stored");
     }
     let root = RootKey::new([7; 32]);
-    let keyring = Keyring::initial(ClusterId([1; 16]), &root)
-        .with_generations(&root, 2, WallMillis(0))
+    let mut keyring = Keyring::initial(ClusterId([1; 16]), &root)
+        .with_generations(&root, 2)
         .expect("the root key matches");
+    keyring.activated = 2;
     let after_rotation = cluster.coordinator(|options| options.keys = Keys::fixed(keyring.clone()));
     assert_eq!(after_rotation.rewrap().await.expect("is done"), 2);
     assert_eq!(

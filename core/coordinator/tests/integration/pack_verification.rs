@@ -9,7 +9,7 @@ use pacsvault_coordinator::{
 use pacsvault_keys::{ContentKey, Keys, pack as pack_keys};
 use pacsvault_model::{
     codec::Coder,
-    ids::{Digest, StripeIndex, WallMillis},
+    ids::{Digest, StripeIndex},
     interleave::interleave,
     shard::build_headers,
 };
@@ -79,8 +79,7 @@ impl Forgery {
             extent: member.extent,
         };
         let keyring = self.study.coordinator.keyring().unwrap();
-        let metadata =
-            pack_keys::new_member(&keyring, WallMillis(1), &self.key, &description).unwrap();
+        let metadata = pack_keys::new_member(&keyring, &self.key, &description).unwrap();
         member.content_id = metadata.content_id;
         member.details = metadata.details;
     }
@@ -102,8 +101,7 @@ impl Forgery {
             extent: commit.encryption.extent,
         };
         let keyring = study.coordinator.keyring().unwrap();
-        let metadata =
-            pack_keys::new_member(&keyring, WallMillis(1), &self.key, &description).unwrap();
+        let metadata = pack_keys::new_member(&keyring, &self.key, &description).unwrap();
         commit.content_id = metadata.content_id;
         commit.encryption.details = metadata.details;
         let code = study.pack.commit.code;

@@ -1,7 +1,6 @@
 //! Compares the keyrings of all nodes and gateways with each other and with the catalog.
 //!
-//! A process cannot detect that it has missed a key rotation until data uses the new generation.
-//! The comparison reports it while that generation is not active yet.
+//! The comparison also decides when a new key generation is activated: when no host is awaited.
 
 use pacsvault_model::wire::v1::{self, HealthStatus};
 
@@ -33,10 +32,32 @@ pub(crate) fn keyrings(
             findings.add(status, format!("the keyring of {process} {problem}"));
         }
     }
+    let responses = evidence.responders().filter_map(|node| node.keyring);
+    let newest = responses.map(|keyring| keyring.newest_generation).max();
+    let newest = newest.unwrap_or(0);
+    let processes = report.keyrings.iter();
+    let processes = processes.filter(|entry| !is_current(entry, newest));
+    report.awaited_keyrings = processes.map(|entry| entry.process.clone()).collect();
+    for (subject, generation) in &catalog.client_key_generations {
+        if *generation < newest {
+            let text = format!("{subject} receives key generation {newest} when it next runs");
+            findings.add(HealthStatus::Warning, text);
+            report.awaited_keyrings.push(subject.clone());
+        }
+    }
+}
+
+/// Returns whether a process has the generation `newest`, or is a node that needs no keyring.
+fn is_current(entry: &v1::ProcessKeyring, newest: u32) -> bool {
+    match entry.keyring {
+        Some(keyring) => keyring.newest_generation >= newest,
+        None => entry.responding && entry.process.starts_with("node "),
+    }
 }
 
 fn process_keyrings(evidence: &ClusterEvidence) -> Vec<v1::ProcessKeyring> {
-    let nodes = evidence.members().map(|node| {
+    let storage_nodes = evidence.members().filter(|node| node.roles.stores_shards());
+    let nodes = storage_nodes.map(|node| {
         let response = evidence.response_of(node.id);
         v1::ProcessKeyring {
             process: format!("node {}", node.name),

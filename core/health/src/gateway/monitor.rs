@@ -303,7 +303,7 @@ impl GatewayMonitor {
         v1::GatewayHeartbeat {
             evidence: Some(evidence),
             binary_version: env!("CARGO_PKG_VERSION").to_owned(),
-            keyring: keyring.map(|keyring| keyring.state(options.env.wall())),
+            keyring: keyring.map(|keyring| keyring.state()),
             certificate_expiry_millis: state.local.certificate_expiry.map(|time| time.0),
             can_store: readiness.store.is_ok(),
             can_read: readiness.read.is_ok(),
@@ -438,7 +438,7 @@ impl GatewayMonitor {
         let catalog = Readiness::from_condition(state.responses.check_catalog());
         let keys = self.options.coordinator.keys();
         let mut keyring = match keys.for_read() {
-            Ok(keyring) => state.responses.check_keyring(&keyring, now),
+            Ok(keyring) => state.responses.check_keyring(&keyring),
             Err(error) => Readiness::from_condition(Err(error)),
         };
         keyring.store = keyring.store.and(keys.for_write().map(drop));

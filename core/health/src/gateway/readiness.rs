@@ -13,7 +13,7 @@ use std::{
 
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
-    ids::{LayoutVersion, VolumeId, WallMillis},
+    ids::{LayoutVersion, VolumeId},
     layout::{Layout, NodeState, placement::Placer},
     text::list_text,
     wire::v1,
@@ -169,8 +169,8 @@ impl Responses {
     }
 
     /// Compares the keyring with the generations that the catalog accepts and uses.
-    pub fn check_keyring(&self, keyring: &Keyring, now: WallMillis) -> Readiness {
-        let active = keyring.active_generation(now);
+    pub fn check_keyring(&self, keyring: &Keyring) -> Readiness {
+        let active = keyring.active_generation();
         let store = if active < self.newest.oldest_key_generation {
             let text = format!(
                 "key generation {active} has been retired; install the current keyring on this gateway"

@@ -11,14 +11,12 @@ use pacsvault_model::{
         query::OutdatedItem,
     },
     encryption::PackState,
-    ids::{ClusterId, Digest, LayoutVersion, ObjectKey, WallMillis, WriteId},
+    ids::{ClusterId, Digest, LayoutVersion, ObjectKey, WriteId},
     layout::profile::Code,
     pack::{PackExtent, is_pack_key},
 };
 use proptest::{collection::btree_map, prelude::*, sample::select};
 
-const NOW: WallMillis = WallMillis(0);
-const ROTATION_TIME: WallMillis = WallMillis(5);
 const DIGEST: Digest = Digest([9; 32]);
 const EXTENT: PackExtent = PackExtent {
     offset: 1_000,
@@ -37,7 +35,7 @@ const TAGS: &[u32] = &[
 fn keyring() -> Keyring {
     let root = RootKey::new([3; 32]);
     Keyring::initial(ClusterId([7; 16]), &root)
-        .with_generations(&root, 2, ROTATION_TIME)
+        .with_generations(&root, 2)
         .expect("the root key matches")
 }
 
@@ -65,8 +63,7 @@ fn record(encryptor: &WriteEncryptor) -> CommitRecord {
 }
 
 fn loose_version(attributes: &[Attribute]) -> CommitRecord {
-    let encryptor =
-        keyring().begin_write(NOW, &instance_key(4), WriteId([1; 16]), attributes, [1; 32]);
+    let encryptor = keyring().begin_write(&instance_key(4), WriteId([1; 16]), attributes, [1; 32]);
     record(&encryptor.expect("the attributes are short"))
 }
 
@@ -74,7 +71,6 @@ fn pack(number: u8) -> WriteEncryptor {
     let key = instance_key(4);
     begin_pack(
         &keyring(),
-        NOW,
         &key.tenant,
         &key.collection(),
         WriteId([number; 16]),
@@ -154,9 +150,10 @@ fn rewrapping_a_pack_rotates_its_members() {
         encrypted: pack.encryption.key,
     };
     let mut keyring = keyring();
+    keyring.activated = 2;
     let mut member = typical_member();
     member.encryption.key = keyring
-        .rewrap(ROTATION_TIME, &outdated)
+        .rewrap(&outdated)
         .expect("the key can be unwrapped")
         .expect("the key is outdated");
     keyring.generations.remove(&1);
@@ -185,7 +182,7 @@ proptest! {
             attributes: &attributes,
             extent: EXTENT,
         };
-        let imported = new_member(&keyring, NOW, &pack(2).content_key, &member)?;
+        let imported = new_member(&keyring, &pack(2).content_key, &member)?;
         prop_assert_eq!(imported.content_id, packed.content_id);
         prop_assert_eq!(imported.details, packed.encryption.details);
         prop_assert_eq!(imported.study, packed.encryption.study);

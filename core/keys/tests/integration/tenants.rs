@@ -1,12 +1,10 @@
 //! Tests keyrings that are restricted to named tenants.
 
-use pacsvault_keys::{Error, Keyring, RootKey};
+use pacsvault_keys::{Error, Keyring, RootKey, bundle::Bundle};
 use pacsvault_model::{
     encryption::secret_generation,
-    ids::{ClusterId, Digest, ObjectKey, Tenant, WallMillis, WriteId},
+    ids::{ClusterId, Digest, ObjectKey, Tenant, WriteId},
 };
-
-const NOW: WallMillis = WallMillis(5);
 
 fn root_key() -> RootKey {
     RootKey::new([3; 32])
@@ -17,9 +15,11 @@ fn tenant(name: &str) -> Tenant {
 }
 
 fn complete_keyring() -> Keyring {
-    Keyring::initial(ClusterId([7; 16]), &root_key())
-        .with_generations(&root_key(), 2, NOW)
-        .expect("the root key matches")
+    let mut keyring = Keyring::initial(ClusterId([7; 16]), &root_key())
+        .with_generations(&root_key(), 2)
+        .expect("the root key matches");
+    keyring.activated = 2;
+    keyring
 }
 
 fn restricted_keyring(name: &str) -> Keyring {
@@ -34,23 +34,21 @@ fn document_key() -> ObjectKey {
 
 #[test]
 fn restricted_keyring_encrypts_like_complete_keyring() {
-    let encrypt = |keyring: Keyring, now| {
+    let encrypt = |keyring: Keyring| {
         let encryptor = keyring
-            .begin_write(now, &document_key(), WriteId([1; 16]), &[], [2; 32])
+            .begin_write(&document_key(), WriteId([1; 16]), &[], [2; 32])
             .expect("the keyring has the tenant");
         (
             encryptor.catalog_key().clone(),
             encryptor.commit_metadata(Digest::of(b"content"), 7, 11),
             keyring.encrypt_text(&tenant("main"), "ward=7").ok(),
-            keyring.encrypt_secret(now, &tenant("main"), "ID", "x").ok(),
+            keyring.encrypt_secret(&tenant("main"), "ID", "x").ok(),
         )
     };
-    for now in [WallMillis(0), NOW] {
-        assert_eq!(
-            encrypt(restricted_keyring("main"), now),
-            encrypt(complete_keyring(), now)
-        );
-    }
+    assert_eq!(
+        encrypt(restricted_keyring("main")),
+        encrypt(complete_keyring())
+    );
 }
 
 /// An attacker has the keyring of another tenant's gateway, and the record and the S3 secret of the
@@ -59,10 +57,10 @@ fn restricted_keyring_encrypts_like_complete_keyring() {
 fn restricted_keyring_cannot_decrypt_other_tenant() {
     let victim = tenant("main");
     let encryptor = complete_keyring()
-        .begin_write(NOW, &document_key(), WriteId([1; 16]), &[], [2; 32])
+        .begin_write(&document_key(), WriteId([1; 16]), &[], [2; 32])
         .expect("the keyring has the tenant");
     let (_, encryption) = encryptor.commit_metadata(Digest::of(b"content"), 7, 11);
-    let secret = complete_keyring().encrypt_secret(NOW, &victim, "ID", "secret");
+    let secret = complete_keyring().encrypt_secret(&victim, "ID", "secret");
     let secret = secret.expect("the keyring has the tenant");
 
     let stolen = restricted_keyring("clinic");
@@ -90,8 +88,8 @@ fn restricted_keyring_lacks_the_keys_that_only_nodes_use() {
     let errors = [
         keyring.pseudonym(&tenant("main"), "P1").err(),
         keyring.encrypt_reason(&tenant("main"), "x", [0; 16]).err(),
-        keyring.search_key(NOW, b"1").err(),
-        keyring.with_generations(&root_key(), 3, NOW).err(),
+        keyring.search_key(b"1").err(),
+        keyring.with_generations(&root_key(), 3).err(),
     ];
     for error in errors {
         assert_eq!(error, Some(Error::Restricted));
@@ -102,7 +100,7 @@ fn restricted_keyring_lacks_the_keys_that_only_nodes_use() {
 #[test]
 fn old_keyring_cannot_decrypt_new_access_key_secret() {
     let main = tenant("main");
-    let encrypted = complete_keyring().encrypt_secret(NOW, &main, "ID", "secret");
+    let encrypted = complete_keyring().encrypt_secret(&main, "ID", "secret");
     let encrypted = encrypted.expect("the keyring has the tenant");
     assert_eq!(secret_generation(&encrypted), 2);
     let decrypted = restricted_keyring("main").decrypt_secret(&main, "ID", &encrypted);
@@ -112,4 +110,29 @@ fn old_keyring_cannot_decrypt_new_access_key_secret() {
         old.decrypt_secret(&main, "ID", &encrypted),
         Err(Error::MissingGeneration { number: 2, .. })
     ));
+}
+
+#[test]
+fn update_is_accepted_only_with_the_same_keys_and_genuine_generations() {
+    let deliver = |keyring: Keyring, recipient: Keyring| {
+        let files = Default::default();
+        let update = Bundle { keyring, files }.encrypt_update()?;
+        Bundle::decrypt_update(&update, &recipient).map(drop)
+    };
+    let mut forged = complete_keyring();
+    forged.generations.insert(3, forged.generations[&1].clone());
+    let main = || restricted_keyring("main");
+    for (keyring, recipient, expected) in [
+        (complete_keyring(), complete_keyring(), Ok(())),
+        (main(), main(), Ok(())),
+        (complete_keyring(), main(), Err(Error::DecryptionFailed)),
+        (
+            main(),
+            restricted_keyring("clinic"),
+            Err(Error::DecryptionFailed),
+        ),
+        (forged, complete_keyring(), Err(Error::ForeignRootKey)),
+    ] {
+        assert_eq!(deliver(keyring, recipient), expected);
+    }
 }

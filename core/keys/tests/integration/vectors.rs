@@ -11,7 +11,7 @@ use pacsvault_keys::{
 };
 use pacsvault_model::{
     catalog::command::Attribute,
-    ids::{ClusterId, Digest, ObjectKey, StripeIndex, WallMillis, WriteId},
+    ids::{ClusterId, Digest, ObjectKey, StripeIndex, WriteId},
     pack::PackExtent,
 };
 use serde_json::{Value, json};
@@ -32,7 +32,7 @@ fn object_vector(keyring: &Keyring, key_text: &str, length: u8) -> Value {
         value: value.to_owned(),
     });
     let encryptor = keyring
-        .begin_write(WallMillis(0), &key, write_id, &attributes, [length; 32])
+        .begin_write(&key, write_id, &attributes, [length; 32])
         .expect("short attributes");
     let content: Vec<u8> = (0..length).collect();
     // The extent is one uncompressed block.
@@ -65,8 +65,8 @@ fn member_vector(keyring: &Keyring) -> Value {
     let key: ObjectKey = "main/1.2/1.3/1.6".parse().expect("a key");
     let study = &key.collection();
     let pack_id = WriteId([5; 16]);
-    let pack = begin_pack(keyring, WallMillis(0), &key.tenant, study, pack_id, [5; 32])
-        .expect("the keyring is complete");
+    let pack =
+        begin_pack(keyring, &key.tenant, study, pack_id, [5; 32]).expect("the keyring is complete");
     let attributes = [(0x0020_0013, "440"), (0x0028_0008, "02")];
     let attributes = attributes.map(|(tag, value)| Attribute {
         tag,
@@ -82,8 +82,7 @@ fn member_vector(keyring: &Keyring) -> Value {
             length: 11,
         },
     };
-    let metadata =
-        new_member(keyring, WallMillis(0), &pack.content_key, &member).expect("short attributes");
+    let metadata = new_member(keyring, &pack.content_key, &member).expect("short attributes");
     let (_, encryption) = pack.commit_metadata(Digest::of(b"pack"), 4, 4);
     json!({
         "pack_key": pack.catalog_key().to_string(),
@@ -102,9 +101,10 @@ fn member_vector(keyring: &Keyring) -> Value {
 #[test]
 fn encryption_matches_released_vectors() {
     let root = RootKey::new([42; 32]);
-    let keyring = Keyring::initial(ClusterId([7; 16]), &root)
-        .with_generations(&root, 2, WallMillis(0))
+    let mut keyring = Keyring::initial(ClusterId([7; 16]), &root)
+        .with_generations(&root, 2)
         .expect("the root key matches");
+    keyring.activated = 2;
     let objects = [
         ("main/1.2/1.3/1.4", 250),
         ("main/1.2/1.3/1.5", 0),
@@ -117,7 +117,7 @@ fn encryption_matches_released_vectors() {
         .collect();
     let tenant = "main".parse().expect("a tenant");
     let encrypted_secret = keyring
-        .encrypt_secret(WallMillis(0), &tenant, "AKID", "example-secret")
+        .encrypt_secret(&tenant, "AKID", "example-secret")
         .expect("the keyring is complete");
     let access_key = json!({
         "tenant": "main", "id": "AKID", "secret": "example-secret", "encrypted_secret": encrypted_secret,

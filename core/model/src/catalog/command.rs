@@ -171,6 +171,8 @@ pub enum Command {
     Rewrap(Rewrap),
     /// Sets the oldest key generation that new objects can use. Earlier generations are retired.
     SetOldestKeyGeneration(u32),
+    /// Lets new objects use this key generation, because every host has it.
+    ActivateKeyGeneration(u32),
     /// Pauses or resumes automatic packing.
     SetPackingPaused(bool),
     /// Pauses or resumes repair, drains and rebalancing.
@@ -227,6 +229,7 @@ impl Command {
             | Self::EndLease(_)
             | Self::Rewrap(_)
             | Self::SetOldestKeyGeneration(_)
+            | Self::ActivateKeyGeneration(_)
             | Self::SetPackingPaused(_)
             | Self::SetRepairPaused(_)
             | Self::ConfirmTime(_)

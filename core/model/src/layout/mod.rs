@@ -136,6 +136,8 @@ pub struct Layout {
     /// The active cluster version, starting at 1. Every member supports it. It is raised through
     /// the Raft log and never lowered.
     pub cluster_version: u32,
+    /// The newest key generation that new objects may use, or 0 before the first rotation.
+    pub key_generation: u32,
     /// All nodes that have ever joined, including removed nodes.
     pub nodes: BTreeMap<NodeId, Node>,
     /// All volumes that have ever been added, including fenced volumes.

@@ -26,6 +26,7 @@ pub fn cluster(sites: &[usize], volumes_per_node: u64) -> Layout {
         cluster: ClusterId([7; 16]),
         version: LayoutVersion(1),
         cluster_version: 1,
+        key_generation: 0,
         nodes: BTreeMap::new(),
         volumes: BTreeMap::new(),
         profiles: BTreeMap::new(),

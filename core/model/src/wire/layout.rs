@@ -378,6 +378,7 @@ impl From<&Layout> for v1::Layout {
             profiles: layout.profiles.values().map(v1::Profile::from).collect(),
             default_profile: layout.default_profile.to_string(),
             format: layout.cluster_version,
+            key_generation: layout.key_generation,
         }
     }
 }
@@ -402,6 +403,7 @@ impl TryFrom<v1::Layout> for Layout {
             cluster: ClusterId(parse_fixed("cluster", &message.cluster)?),
             version: LayoutVersion(message.version),
             cluster_version: message.format,
+            key_generation: message.key_generation,
             nodes,
             volumes: volumes
                 .into_iter()

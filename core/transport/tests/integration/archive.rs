@@ -112,6 +112,7 @@ fn layout() -> Layout {
         cluster: ClusterId([1; 16]),
         version: LayoutVersion(1),
         cluster_version: 1,
+        key_generation: 0,
         nodes: nodes.collect(),
         volumes: volumes.collect(),
         default_profile: profile.name.clone(),

@@ -42,6 +42,7 @@ pub(super) fn layout(states: [NodeState; 3]) -> Layout {
         cluster: ClusterId([5; 16]),
         version: LayoutVersion(1),
         cluster_version: 1,
+        key_generation: 0,
         nodes: nodes.into_iter().map(|node| (node.id, node)).collect(),
         volumes: [(volume.id, volume)].into(),
         default_profile: "standard".parse().expect("the name is valid"),

@@ -81,6 +81,7 @@ impl Cluster {
             meta.layout_version,
         );
         layout.cluster_version = meta.format;
+        layout.key_generation = meta.key_generation;
         load_rows(view, keys::nodes(), |bytes| {
             let node = Node::try_from(decode_framed::<v1::Node>("node record", bytes)?)?;
             layout.nodes.insert(node.id, node);
@@ -131,6 +132,7 @@ impl Cluster {
                 .unwrap_or_default(),
             layout_version: layout.map_or(0, |layout| layout.version.0),
             format: layout.map_or(0, |layout| layout.cluster_version),
+            key_generation: layout.map_or(0, |layout| layout.key_generation),
             next_node: self.next_node.0,
             ..v1::Meta::default()
         }
@@ -645,6 +647,23 @@ impl Cluster {
         });
         Ok(Outcome::Done)
     }
+
+    /// Raises the active key generation. A lower one has no effect.
+    pub(crate) fn activate_key_generation(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        number: u32,
+    ) -> Result<Outcome, CommandError> {
+        let layout = self.require_layout()?;
+        if number > layout.key_generation {
+            overlay.journal_value("key_generation", &number.to_string());
+            self.publish(Layout {
+                key_generation: number,
+                ..Layout::clone(&layout)
+            });
+        }
+        Ok(Outcome::Done)
+    }
 }
 
 /// Returns the member that has the incarnation of `join`, if any. Rejects a removed node, a change
@@ -770,6 +789,7 @@ fn empty_layout(cluster: ClusterId, default_profile: ProfileName, version: u64) 
         cluster,
         version: LayoutVersion(version),
         cluster_version: INITIAL_CLUSTER_VERSION,
+        key_generation: 0,
         nodes: BTreeMap::new(),
         volumes: BTreeMap::new(),
         profiles: BTreeMap::new(),

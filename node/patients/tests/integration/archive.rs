@@ -139,7 +139,7 @@ impl Archive {
         let write_id = write_id_at(self.now().0 + 1, self.replica.index);
         let encryptor = self
             .keyring
-            .begin_write(self.now(), key, write_id, attributes, [2; 32])
+            .begin_write(key, write_id, attributes, [2; 32])
             .unwrap();
         let (content_id, encryption) = encryptor.commit_metadata(Digest::of(&write_id.0), 7, 7);
         let catalog_key = encryptor.catalog_key().to_string();

@@ -16,6 +16,7 @@ use pacsvault_consensus::Replica;
 use pacsvault_coordinator::Coordinator;
 use pacsvault_health::{CatalogSource, ProbeOptions, Prober};
 use pacsvault_model::{
+    catalog::Command,
     ids::{LogIndex, NodeName},
     layout::Layout,
     wire::v1,
@@ -23,7 +24,7 @@ use pacsvault_model::{
 use pacsvault_ports::{
     BoxFuture,
     env::{SharedEnv, tick},
-    peer::{Freshness, NodeStatus, Peer, RequestError},
+    peer::{Freshness, NodeStatus, Peer, RequestError, check_outcomes},
     task,
 };
 use pacsvault_repair::lease::BadLinks;
@@ -111,7 +112,32 @@ impl HealthMonitor {
             tick(self.env.as_ref(), options.interval).await;
             let status = replica.status();
             self.observe_log(status.applied, status.last_log);
+            if let Err(error) = self.activate_new_keys(replica.as_ref()).await {
+                tracing::info!(%error, "cannot activate the new key generation; will retry");
+            }
         }
+    }
+
+    /// Activates this node's newest key generation once every host has it.
+    async fn activate_new_keys(&self, replica: &dyn Replica) -> Result<(), RequestError> {
+        let Some(Ok(keyring)) = self.coordinator.get().map(Coordinator::keyring) else {
+            return Ok(());
+        };
+        let newest = keyring.newest_generation();
+        if newest == keyring.active_generation() {
+            return Ok(());
+        }
+        let report = self.report().await?;
+        // The report can be older than the keyring.
+        let mut keyrings = report.keyrings.iter().filter_map(|entry| entry.keyring);
+        if report.oldest_key_generation.is_some()
+            && report.awaited_keyrings.is_empty()
+            && keyrings.any(|keyring| keyring.newest_generation == newest)
+        {
+            let command = Command::ActivateKeyGeneration(newest);
+            check_outcomes(&replica.propose_own(vec![command]).await?)?;
+        }
+        Ok(())
     }
 
     /// Collects evidence from all nodes and evaluates the health checks. This takes at most three
@@ -169,7 +195,7 @@ impl HealthMonitor {
             status: Some(message),
             process: Some(process),
             gateways: self.gateways.evidence().ok(),
-            keyring: keyring.map(|keyring| keyring.state(self.env.wall())),
+            keyring: keyring.map(|keyring| keyring.state()),
             data: healer
                 .and_then(|healer| healer.health().data_evidence())
                 .map(|data| v1::DataEvidence {

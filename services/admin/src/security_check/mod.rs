@@ -7,10 +7,11 @@
 
 mod policy;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, fs, path::Path, time::Duration};
 
 use futures::future::join_all;
 use pacsvault_client::{Client, target_of};
+use pacsvault_keys::{SignedTrust, file::ROOT_KEY_FILE};
 use pacsvault_model::{
     catalog::reports::JobState,
     ids::WallMillis,
@@ -19,14 +20,17 @@ use pacsvault_model::{
     wire::v1,
 };
 use pacsvault_ports::peer::{PeerExt, RequestError};
-use pacsvault_security::weak_settings::WeakSettings;
+use pacsvault_security::{pki::HOST_CA_FILE, weak_settings::WeakSettings};
+use pacsvault_view::text::path_text;
+
+use crate::key_bundle::CA_KEY_FILE;
 
 const NODE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A part of the deployment that has its own settings.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Component {
-    /// `policy`, `backups`, or the subject of a node or gateway, such as `node/a1`.
+    /// `policy`, `backups`, `this-machine`, or the subject of a node or gateway, such as `node/a1`.
     pub name: String,
     /// Distinguishes the gateways that share a certificate.
     pub instance: Option<String>,
@@ -92,6 +96,10 @@ pub async fn examine(client: &Client) -> Result<Vec<Component>, RequestError> {
         Component::examined("policy", policy_settings),
         backups(&protection),
     ];
+    // Only a cluster from `cluster create` has an administration directory.
+    if SignedTrust::parse(client.credentials().ca_pem()).is_some() {
+        components.push(administration_directory(&client.config().ca));
+    }
     let mut responses = Vec::new();
     for (name, result) in join_all(requests).await {
         match result {
@@ -109,6 +117,31 @@ pub async fn examine(client: &Client) -> Result<Vec<Component>, RequestError> {
     }
     components.extend(gateways(&policy, responses));
     Ok(components)
+}
+
+/// Looks for the secrets that belong offline, in the directories next to the CA certificate `ca`.
+fn administration_directory(ca: &Path) -> Component {
+    let dir = ca.parent().unwrap_or(ca);
+    let shares = fs::read_dir(dir.with_file_name("shares"))
+        .into_iter()
+        .flatten();
+    let secrets = [ROOT_KEY_FILE, CA_KEY_FILE, HOST_CA_FILE].map(|name| dir.join(name));
+    let paths = shares.flatten().map(|entry| entry.path()).chain(secrets);
+    let left = Vec::from_iter(
+        paths
+            .filter(|path| path.exists())
+            .map(|path| path_text(&path)),
+    );
+    let mut found = WeakSettings::default();
+    if !left.is_empty() {
+        found.add(
+            v1::Severity::High,
+            "recovery-secrets-on-machine",
+            "recovery shares or CA keys are on this machine, so an intruder can take over the cluster",
+            &format!("give the shares to their holders, and then delete {}", left.join(", ")),
+        );
+    }
+    Component::examined("this-machine", found.into_vec())
 }
 
 fn backups(protection: &v1::GetProtectionStatusResponse) -> Component {

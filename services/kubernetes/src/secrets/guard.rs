@@ -114,8 +114,5 @@ fn common_keys(keyring: &Keyring, other: &Keyring) -> Keyring {
     common
         .generations
         .retain(|number, _| other.generations.contains_key(number));
-    for generation in common.generations.values_mut() {
-        generation.active_from = WallMillis(0);
-    }
     common
 }

@@ -58,10 +58,7 @@ async fn replace_keys(api: &FakeApi, entries: &Entries) -> Result<(), Error> {
 async fn assert_consistent(api: &FakeApi) -> Result<(), Error> {
     let keys = ClusterKeys::open(&load(api, KEYS_SECRET).await)?;
     let pem = load(api, NODES_SECRET).await.entries[HOST_CA_FILE].clone();
-    assert!(
-        keys.authority
-            .has_certified(&HostAuthority { pem }, wall_now())
-    );
+    assert!(HostAuthority { pem }.is_certified_by(keys.authority.certificate_pem(), wall_now()));
     for (name, identity) in [
         (OPERATOR_SECRET, "pacsvault"),
         ("pacsvault-evictor", "evictor"),
@@ -251,7 +248,7 @@ async fn keyring_changes_only_by_rotation_or_retirement() -> Result<(), Error> {
     let api = install().await;
     let mut source = load(&api, KEYS_SECRET).await;
     let root_key = RootKey::parse(&source.entries["recovery.key"]).expect("a valid root key");
-    let rotated = read_keyring(&source)?.with_generations(&root_key, 3, wall_now())?;
+    let rotated = read_keyring(&source)?.with_generations(&root_key, 3)?;
     let select = |numbers: &[u32]| {
         let mut keyring = rotated.clone();
         keyring

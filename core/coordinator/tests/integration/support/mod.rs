@@ -151,6 +151,7 @@ fn layout(code: Code) -> Layout {
         cluster: ClusterId([1; 16]),
         version: LayoutVersion(1),
         cluster_version: pacsvault_model::catalog::COMMANDS_VERSION,
+        key_generation: 0,
         nodes: nodes.map(|node| (node.id, node)).collect(),
         volumes: volumes.map(|volume| (volume.id, volume)).collect(),
         default_profile: profiles[0].name.clone(),

@@ -318,6 +318,10 @@ fn repair_commands() -> Vec<Sample> {
             "`set_oldest_key_generation`",
             Command::SetOldestKeyGeneration(2),
         ),
+        (
+            "`activate_key_generation`",
+            Command::ActivateKeyGeneration(2),
+        ),
         ("`compare_digest`", compare_digest),
     ]
 }
