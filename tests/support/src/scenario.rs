@@ -31,6 +31,10 @@ use crate::{
 /// through a node.
 const SESSIONS: usize = 8;
 
+/// A health report reflects the leader's last survey, and an idle leader surveys every five seconds.
+/// Only a longer run of healthy reports includes the damage that was detected in the meantime.
+const HEALTHY_PERIOD: Duration = Duration::from_secs(7);
+
 /// The maximum time that a write may take to return a result, including all retries.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Configuration that makes failure detection, repair, scrubbing and rebalancing act within
@@ -247,16 +251,14 @@ impl Scenario {
     /// drained.
     pub fn wait_until_healed(&self, timeout: Duration) -> anyhow::Result<()> {
         let started_at = Instant::now();
-        let mut healthy_polls = 0;
+        let mut healthy_since = None;
         self.cluster.wait_until(timeout, "full redundancy", || {
             if let Some(outstanding) = outstanding_repairs(&self.health()?) {
-                healthy_polls = 0;
+                healthy_since = None;
                 anyhow::bail!(outstanding);
             }
-            healthy_polls += 1;
-            // A health report may predate newly detected damage, so require many consecutive
-            // healthy reports.
-            Ok(healthy_polls >= 40)
+            let since = healthy_since.get_or_insert_with(Instant::now);
+            Ok(since.elapsed() >= HEALTHY_PERIOD)
         })?;
         eprintln!("healed after {:.1} s", started_at.elapsed().as_secs_f64());
         Ok(())
