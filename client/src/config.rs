@@ -262,7 +262,7 @@ pub struct Config {
 
 impl Config {
     /// Returns the files that the cluster keeps current for an enrolled client. A running client
-    /// does that by itself. Call [`Renewal::ensure_current`] first if it may have been stopped during a
+    /// does that automatically. Call [`Renewal::ensure_current`] first if it may have been stopped during a
     /// rotation, or until its certificate expired.
     pub fn renewal(&self) -> Renewal {
         Renewal {

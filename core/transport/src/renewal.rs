@@ -57,7 +57,7 @@ pub struct Renewal {
     pub keyring: Option<PathBuf>,
 }
 
-/// What a process has loaded, and where it finds the nodes.
+/// The loaded credentials and keys of a process, and the addresses of the nodes.
 pub struct Process {
     pub endpoints: Vec<String>,
     pub credentials: Arc<Credentials>,
