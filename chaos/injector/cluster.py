@@ -8,7 +8,6 @@ import json
 import os
 import secrets
 import shlex
-import shutil
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
@@ -25,20 +24,12 @@ listen = "{address}:2575"
 [s3]
 listen = "{address}:9000"
 """
-OBJECT_STORE_NODE = """\
-name = "{host.name}"
-site = "{host.site}"
+OBJECT_STORE_SETTINGS = """\
 roles = {roles}
-data_dir = "{host.data_dir}"
-listen = "{host.address}:7400"
-ops_listen = "{host.address}:9400"
-join = {endpoints}
-tls = {{ca = "node/ca.pem", cert = "node/node-{host.name}.pem", key = "node/node-{host.name}.key"}}
 [object_store]
 endpoint = "http://{provider}"
 bucket = "archive"
 capacity = "100GB"
-key_file = "node/object-store.key"
 """
 
 
@@ -240,15 +231,10 @@ class Cluster:
         wait_until("MinIO", lambda: http_get(address, "/minio/health/cluster")[0] == 200)
 
         host = self.new_host(f"{site}1", site, "object-store")
-        host.keys_dir.mkdir(parents=True)
-        pki = self.directory / "extracted"
-        self.cli(f"security key restore '{self.bundle}' --out '{pki}' {self.shares}")
-        self.cli(f"security pki issue '{pki}' --role node {host.name} --host {host.address}")
-        self.cli(f"cluster host admit '{pki}/node-{host.name}.pem'")
-        self.cli(f"security key object-store --keyring '{pki}/keyring.toml' --out '{host.keys_dir}/object-store.key'")
-        for path in [pki / "ca.pem", *pki.glob(f"node-{host.name}.*")]:
-            shutil.copy(path, host.keys_dir)
         roles = ["object-store", "voter"] if len(self.topology.storage_sites) == 2 else ["object-store"]
-        host.append_config(OBJECT_STORE_NODE.format(host=host, roles=roles, endpoints=self.endpoints(), provider=address))
+        settings = host.root / "settings.toml"
+        settings.write_text(OBJECT_STORE_SETTINGS.format(roles=roles, provider=address))
+        [issued] = self.cli(f"cluster host token node@{site} --without-keys")
+        self._set_up(host, f"cluster host join {issued['token']} --settings '{settings}'")
         host.environment |= {"AWS_ACCESS_KEY_ID": "account", "AWS_SECRET_ACCESS_KEY": secret}
         self.add(host)

@@ -65,9 +65,8 @@ pub enum Error {
     Keys(#[from] pacsvault_keys::Error),
     /// The named client would run in [`Mode::Direct`] but has no keyring.
     #[error(
-        "gateway {0} has no keyring; write one with `pacsvault security key restrict`, and copy it as \
-         keyring.toml to the directory of the CA certificate, or use --via-node to let a node \
-         encrypt the data"
+        "gateway {0} has no keyring; enroll it with a token that names its tenants, or use \
+         --via-node to let a node encrypt the data"
     )]
     MissingKeyring(String),
     /// The certificate's role cannot be used to send requests.

@@ -337,7 +337,7 @@ impl TryFrom<Settings> for Config {
 ///
 /// # Errors
 /// Returns [`Error::Endpoint`] otherwise.
-pub fn check_endpoint(text: &str) -> Result<(), Error> {
+fn check_endpoint(text: &str) -> Result<(), Error> {
     let is_valid = text.rsplit_once(':').is_some_and(|(host, port)| {
         let bracketed = host.starts_with('[') && host.ends_with(']') && host.len() > 2;
         let plain = !host.is_empty() && !host.contains([':', '/', ' ']);

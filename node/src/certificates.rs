@@ -89,8 +89,7 @@ impl CertificateManager {
         anyhow::ensure!(
             current_cluster == new_cluster,
             "the new certificates belong to cluster {new_cluster}, but this node belongs to \
-             cluster {current_cluster}; use `pacsvault security pki rotate-ca` to replace the CA, because \
-             a new `pacsvault security pki init` creates a different cluster"
+             cluster {current_cluster}; use `pacsvault security pki rotate-ca` to replace the CA"
         );
         // The two fallible steps come first. They reject the same inputs, so the second cannot fail
         // after the first has succeeded.

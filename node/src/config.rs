@@ -615,30 +615,6 @@ capacity = "2GiB"
         }
     }
 
-    #[test]
-    fn example_configuration_is_valid() {
-        let read = |text: &str| {
-            Config::parse_with_env(text, Path::new("/etc/pacsvault/node.toml"), |_: &str| None)
-                .expect("the configuration is valid")
-        };
-        let text = include_str!("../../deploy/systemd/node.toml");
-        read(text);
-        // Uncomment every line of the form `# key = value` or `# [section]`.
-        let is_setting =
-            |line: &str| line.starts_with('[') || line.split_whitespace().nth(1) == Some("=");
-        let uncommented = text.lines().map(|line| {
-            line.strip_prefix("# ")
-                .filter(|rest| is_setting(rest))
-                .unwrap_or(line)
-        });
-        let full = read(&uncommented.collect::<Vec<_>>().join("\n"));
-
-        assert!(
-            full.volumes[0].capacity_bytes.is_some(),
-            "all settings were uncommented"
-        );
-    }
-
     const REFERENCE: &str = include_str!("../../docs/reference/node-configuration.md");
 
     /// Returns the keys that `T` accepts, taken from the error that serde reports for an unknown

@@ -12,7 +12,9 @@ use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 use anyhow::{Context, ensure};
 use pacsvault_catalog::{hosts, key_rotation, node_keys};
 use pacsvault_consensus::Replica;
-use pacsvault_keys::{Keyring, KeyringFile, Keys, SignedTrust, bundle::Bundle};
+use pacsvault_keys::{
+    Keyring, KeyringFile, Keys, SignedTrust, bundle::Bundle, object_store::ObjectStoreKey,
+};
 use pacsvault_model::{
     catalog::{
         command::GovernanceCommand,
@@ -281,21 +283,23 @@ impl NodeIssuer {
         credentials
             .trust()
             .verify(&parse_chain(&certificate)?, wall_now())?;
-        let (keyring, key_generation) =
-            block_in_place(|| self.keyring_for(&terms)).context("cannot read the keyring")?;
-        let response = v1::EnrollResponse {
+        let mut response = v1::EnrollResponse {
             certificate,
             ca: credentials.ca_pem().to_owned(),
-            keyring,
-            host_ca: if terms.role() == HostRole::Node {
-                authority.pem
-            } else {
-                String::new()
-            },
-            terms: Some(terms),
             endpoints: member_addresses(&self.node),
             ..Default::default()
         };
+        let mut key_generation = 0;
+        if terms.without_keys {
+            response.object_store_key = ObjectStoreKey::derive(&*self.keys.for_read()?)?.to_text();
+        } else {
+            (response.keyring, key_generation) =
+                block_in_place(|| self.keyring_for(&terms)).context("cannot read the keyring")?;
+            if terms.role() == HostRole::Node {
+                response.host_ca = authority.pem;
+            }
+        }
+        response.terms = Some(terms);
         let redeem = v1::RedeemJoinToken {
             proof: proof.to_vec().into(),
             name,

@@ -749,10 +749,7 @@ pub async fn rebuild(
         cluster,
         origin: MembershipOrigin::Initialized,
     })?;
-    println!(
-        "Catalog recovery is complete. Start this node, then the others. They join automatically, \
-         or with `pacsvault cluster join`."
-    );
+    println!("Catalog recovery is complete. Start this node, then the others.");
     println!(
         "Recent deletions, the profiles and tiers of studies, and drains were not recovered. \
          Review the result with `pacsvault ls`."
@@ -974,6 +971,24 @@ impl CatalogRebuilder {
         }
         if let Some(activate) = Command::activate_newest_version() {
             self.execute(activate).await?;
+        }
+        // Only a listed node receives new keys, and the list keeps other certificates out.
+        for node in nodes {
+            let role = if node.roles.stores_shards() {
+                v1::HostRole::Node
+            } else {
+                v1::HostRole::Witness
+            };
+            let key = node.key.context("an inventory has no key")?;
+            let host = v1::Host {
+                name: node.name.to_string(),
+                key: copy_bytes(&key.0),
+                role: role.into(),
+                site: node.site.to_string(),
+                ..Default::default()
+            };
+            self.execute(GovernanceCommand::Host(v1::host_command::Kind::Admit(host)).into())
+                .await?;
         }
         target_profiles
             .iter()

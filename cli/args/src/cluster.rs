@@ -17,13 +17,21 @@ pub enum Cluster {
     /// Generates the recovery shares, the key bundle and an administrator's certificate in the
     /// administration directory, then configures and starts the node in the site that `--site` names.
     /// Files that the directory already contains are used, so the command can be repeated.
+    ///
+    /// The built-in profiles are chosen for the planned topology; compare them with `pacsvault cluster
+    /// plan`. The administrator receives the roles `operator` and `access-admin`. Everything else is
+    /// denied until you allow it with `pacsvault access grant`.
     #[command(after_help = examples(&[(
         "Start a cluster that will have three sites of two nodes",
         "pacsvault cluster create --sites 2,2,2 --site east \\\n  --address 10.1.0.5 --disk /srv/pacsvault/disk-1",
     )]))]
     Create(crate::host::CreateCluster),
-    #[command(flatten)]
-    Membership(Membership),
+    /// Transfer Raft leadership to another voter
+    #[command(after_help = examples(&[("Make west-1 the leader", "pacsvault cluster transfer-leader west-1")]))]
+    TransferLeader {
+        /// Name or ID of the new leader
+        node: String,
+    },
     /// Show which failures each profile survives
     ///
     /// The command evaluates the profiles of the running cluster. With `--sites`, it evaluates a
@@ -104,95 +112,6 @@ pub struct Maintenance {
     /// End the maintenance of the targets now
     #[arg(long, requires = "targets", conflicts_with = "duration")]
     pub end: bool,
-}
-
-/// The commands that change the members or the leader of the Raft group.
-#[derive(Debug, Subcommand)]
-pub enum Membership {
-    /// Initialize a new cluster on its first node
-    ///
-    /// The other nodes then join, either through the `join` setting in their configuration or with
-    /// `pacsvault cluster join`.
-    ///
-    /// Describe the planned topology with `--sites`. The built-in profiles are chosen for that
-    /// topology, and a profile that could not meet its durability target on it is rejected. The
-    /// first profile becomes the default. Use `pacsvault cluster plan` to compare the choices.
-    ///
-    /// With three or more storage nodes, the built-in profiles accept writes while any one node is
-    /// down. A profile that does not requires `--allow-write-outage`.
-    ///
-    /// The certificate that runs this command receives the roles `operator` and `access-admin`.
-    /// Everything else is denied until you allow it with `pacsvault access grant`.
-    #[command(after_help = examples(&[
-        (
-            "Initialize a cluster for three sites with two nodes each",
-            "pacsvault cluster init --sites 2,2,2 --endpoints 10.1.0.5:7400",
-        ),
-        ("Initialize a cluster for two sites and a witness", "pacsvault cluster init --sites 3,3 --witness"),
-        ("Use a custom profile", "pacsvault cluster init --sites 3,3,3 --profile-spec 'archive=6+3:1 site'"),
-        (
-            "Initialize from a script that may run more than once",
-            "pacsvault cluster init --sites 2,2,2 --if-not-exists \\\n  --endpoints 10.1.0.5:7400,10.2.0.5:7400,10.3.0.5:7400",
-        ),
-    ]))]
-    Init {
-        /// Planned number of storage nodes in each site, comma-separated
-        #[arg(
-            long,
-            value_name = "COUNTS",
-            value_delimiter = ',',
-            required = true,
-            value_parser = clap::value_parser!(u8).range(1..=32)
-        )]
-        sites: Vec<u8>,
-        /// Plan for an additional witness site, which votes but stores no shards
-        #[arg(long)]
-        witness: bool,
-        /// Profile to create instead of the built-in ones, as NAME=K+M:TARGET. Can be repeated
-        #[arg(long = "profile-spec", value_name = "SPEC")]
-        profiles: Vec<ProfileArg>,
-        /// Accept a profile that rejects writes while one node is down
-        #[arg(long)]
-        allow_write_outage: bool,
-        /// Address of the node to initialize [default: the first endpoint]
-        #[arg(long, value_name = "HOST:PORT")]
-        first_node: Option<String>,
-        /// Start with a permissive access policy for development and tests. Do not use it for
-        /// patient data
-        #[arg(long)]
-        development_policy: bool,
-        /// Wait for all endpoints, and initialize only if none of them belongs to a cluster. An
-        /// existing cluster is not an error
-        #[arg(long)]
-        if_not_exists: bool,
-        /// Maximum time that `--if-not-exists` waits for the endpoints, from 100ms to 24h
-        #[arg(
-            long,
-            value_name = "DURATION",
-            default_value = "10m",
-            value_parser = parse_bounded_duration,
-            requires = "if_not_exists"
-        )]
-        timeout: Duration,
-    },
-    /// Add a running node to the cluster
-    #[command(after_help = examples(&[
-        ("Add the node at 10.2.0.5", "pacsvault cluster join 10.2.0.5:7400 --via 10.1.0.5:7400"),
-    ]))]
-    Join {
-        /// Address of the new node
-        #[arg(value_name = "HOST:PORT")]
-        node: String,
-        /// Addresses of existing members for the new node to contact, comma-separated
-        #[arg(long, required = true, value_name = "HOST:PORT", value_delimiter = ',')]
-        via: Vec<String>,
-    },
-    /// Transfer Raft leadership to another voter
-    #[command(after_help = examples(&[("Make west-1 the leader", "pacsvault cluster transfer-leader west-1")]))]
-    TransferLeader {
-        /// Name or ID of the new leader
-        node: String,
-    },
 }
 
 #[derive(Debug, Args)]

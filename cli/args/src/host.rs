@@ -9,7 +9,10 @@ use pacsvault_model::{
     wire::v1::{HostRole, JoinTerms},
 };
 
-use crate::{examples::examples, values::parse_duration};
+use crate::{
+    examples::examples,
+    values::{ProfileArg, parse_duration},
+};
 
 #[derive(Debug, Subcommand)]
 pub enum Host {
@@ -23,6 +26,7 @@ pub enum Host {
     #[command(after_help = examples(&[
         ("Add two nodes and a gateway", "pacsvault cluster host token node@west node@west gateway@west"),
         ("Add a gateway for two tenants", "pacsvault cluster host token gateway@east --tenants main,research"),
+        ("Add an object store node", "pacsvault cluster host token node@cloud --without-keys"),
         ("Add a person and a backup job", "pacsvault cluster host token operator/alice backup/nightly"),
     ]))]
     Token {
@@ -34,6 +38,9 @@ pub enum Host {
         /// [default: the current tenant for a gateway, and none for an application]
         #[arg(long, value_name = "LIST", value_delimiter = ',')]
         tenants: Vec<Tenant>,
+        /// Give the nodes no key that decrypts studies, for example at a cloud provider
+        #[arg(long)]
+        without_keys: bool,
         /// Validity period, at most 7d
         #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = parse_duration)]
         valid_for: Duration,
@@ -49,6 +56,7 @@ pub enum Host {
     #[command(after_help = examples(&[
         ("Add a storage node", "pacsvault cluster host join TOKEN --disk /srv/pacsvault/disk-1"),
         ("Add a gateway, a witness or yourself", "pacsvault cluster host join TOKEN"),
+        ("Add an object store node", "pacsvault cluster host join TOKEN --settings bucket.toml"),
         ("Add an application", "pacsvault cluster host join TOKEN --out /etc/ris/pacsvault"),
     ]))]
     Join {
@@ -64,15 +72,6 @@ pub enum Host {
     /// Invalidate all unused join tokens
     #[command(after_help = examples(&[("Respond to a leaked token", "pacsvault cluster host revoke-tokens")]))]
     RevokeTokens,
-    /// Let nodes join with certificates from `security pki issue` or an external CA
-    ///
-    /// Once a cluster has enrolled or admitted any host, other node certificates cannot join it.
-    #[command(after_help = examples(&[("Admit an object store node", "pacsvault cluster host admit pki/node-cloud-1.pem")]))]
-    Admit {
-        /// Node certificates
-        #[arg(required = true, value_name = "CERTIFICATE")]
-        certificates: Vec<PathBuf>,
-    },
 }
 
 #[derive(Debug, Args)]
@@ -83,9 +82,16 @@ pub struct CreateCluster {
     /// Plan for another site that has only a witness
     #[arg(long)]
     pub witness: bool,
+    /// Profile to create instead of the built-in ones, as NAME=K+M:TARGET. Can be repeated
+    #[arg(long = "profile-spec", value_name = "SPEC")]
+    pub profiles: Vec<ProfileArg>,
     /// Accept a topology in which writes fail while one node is down
     #[arg(long)]
     pub allow_write_outage: bool,
+    /// Start with a permissive access policy for development and tests. Do not use it for patient
+    /// data
+    #[arg(long)]
+    pub development_policy: bool,
     /// Administration directory [default: ~/.config/pacsvault]
     #[arg(long, short, value_name = "PATH")]
     pub out: Option<PathBuf>,
@@ -105,6 +111,10 @@ pub struct HostOptions {
     /// Mount point of a disk for images. Repeat it for each disk of a storage node
     #[arg(long = "disk", value_name = "DIR")]
     pub disks: Vec<PathBuf>,
+    /// TOML file with settings for the node's or the gateway's configuration file. Each setting or
+    /// table in it replaces the generated one
+    #[arg(long, value_name = "FILE")]
+    pub settings: Option<PathBuf>,
     /// Write the files below this directory instead of /, accept any directory as a disk, and do not
     /// use systemd
     #[arg(long, value_name = "DIR")]

@@ -61,7 +61,7 @@ mod values;
 pub use self::{
     bench::{Bench, Benchmark, Load, Probe},
     browse::{AsOf, Find, Health, Ls, ResultLevel, Status},
-    cluster::{Cluster, EvictionWebhook, Maintenance, Membership, Plan, WhatIf},
+    cluster::{Cluster, EvictionWebhook, Maintenance, Plan, WhatIf},
     command::{Cli, Command, Global},
     conflict::{Conflict, Keep},
     format::Format,

@@ -18,12 +18,10 @@ pub enum Pki {
         /// Directory of the root CA
         dir: PathBuf,
     },
-    /// Create the certificate authority and encryption keys of a new cluster
+    /// Create the certificate authority and encryption keys for Kubernetes Secrets
     ///
-    /// The command generates a cluster ID and writes four files. Give ca.pem to every node and
-    /// client. Keep ca.key off the nodes, because it can issue a certificate for any role. Give
-    /// keyring.toml to the gateways, and to nodes that serve clients without a keyring. Keep
-    /// recovery.key offline, and back it up with `pacsvault security key export`.
+    /// The command generates a cluster ID and writes four files. Elsewhere, use `pacsvault cluster
+    /// create`.
     #[command(after_help = examples(&[
         ("Create the files in ./pki", "pacsvault security pki init ./pki"),
         ("Create the next CA of a cluster on Kubernetes", "pacsvault security pki init ./pki-2 --replace --ca-dir ./pki"),
@@ -40,23 +38,14 @@ pub enum Pki {
     },
     /// Issue a certificate and its private key
     ///
-    /// The role limits what the certificate can be used for. A node stores data and votes. A
-    /// gateway reads and writes data and signs receipts. An operator administers the cluster. An
-    /// auditor cannot change anything. A backup certificate can read all data and report backup
-    /// results, but cannot store or delete data.
+    /// Use it to regain access with the CA from the key bundle. Hosts and people normally enroll with
+    /// `pacsvault cluster host token`, which also keeps their certificates and keys current.
     #[command(after_help = examples(&[
-        ("Issue a node certificate", "pacsvault security pki issue ./pki --role node east-1 --host 10.1.0.5"),
-        (
-            "Issue an operator certificate into another directory",
-            "pacsvault security pki issue ./out --ca-dir ./pki --role operator alice",
-        ),
+        ("Issue an operator certificate", "pacsvault security pki issue ./pki --role operator rescue"),
     ]))]
     Issue {
-        /// Directory for the new files
+        /// Directory that contains ca.pem and ca.key, and receives the new files
         dir: PathBuf,
-        /// Directory that contains ca.pem and ca.key [default: DIR]
-        #[arg(long, value_name = "DIR")]
-        ca_dir: Option<PathBuf>,
         /// Role of the certificate: node, gateway, operator, auditor or backup
         #[arg(long, value_name = "ROLE", value_parser = parse_role)]
         role: Role,
@@ -70,48 +59,17 @@ pub enum Pki {
         #[arg(long = "valid-for", value_name = "DURATION", default_value = "825d", value_parser = parse_days::<u32>)]
         days: u32,
     },
-    /// Renew certificates with new private keys
-    ///
-    /// The new certificates have the same roles, names and hosts. Install each certificate and key
-    /// in place of the old files. A node reloads them on SIGHUP (`systemctl reload
-    /// pacsvault-node`).
-    #[command(after_help = examples(&[
-        ("Renew all node certificates into ./next", "pacsvault security pki renew ./next --ca-dir ./pki ./pki/node-*.pem"),
-    ]))]
-    Renew {
-        /// Directory for the new files
-        dir: PathBuf,
-        /// Directory that contains ca.pem and ca.key
-        #[arg(long, value_name = "DIR")]
-        ca_dir: PathBuf,
-        /// Certificates to renew
-        #[arg(required = true, value_name = "CERTIFICATE")]
-        certificates: Vec<PathBuf>,
-        /// Validity period
-        #[arg(long = "valid-for", value_name = "DURATION", default_value = "825d", value_parser = parse_days::<u32>)]
-        days: u32,
-    },
-    /// List certificates and their expiration dates
-    ///
-    /// The exit code is 1 if a certificate has expired or expires within 30 days.
-    #[command(after_help = examples(&[("List the certificates in a directory", "pacsvault security pki list ./pki")]))]
-    List {
-        /// Certificates, or directories that contain them
-        #[arg(required = true, value_name = "PATH")]
-        paths: Vec<PathBuf>,
-    },
     /// Print the cluster's certificates as Kubernetes Secrets
     ///
     /// Use this command to keep the CA's private key outside Kubernetes, and install the Helm chart
     /// with secrets.generate=false.
     ///
     /// The output contains the Namespace and the Secrets pacsvault-nodes, pacsvault-operator,
-    /// pacsvault-evictor and
-    /// pacsvault-gateway-SITE. The CA, keys and certificates are created in the directory if they
-    /// are missing and reused otherwise, so you can run the command again. Keep the directory safe.
+    /// pacsvault-evictor and pacsvault-gateway-SITE. The CA, keys and certificates are created in
+    /// the directory if they are missing and reused otherwise, so you can run the command again.
+    /// Keep the directory safe.
     ///
-    /// The nodes renew their own certificates. To renew the others, run `pacsvault security pki renew` into
-    /// another directory, move the new files over the old ones, and run this command again.
+    /// The nodes renew their own certificates. This command renews the others in their last 90 days.
     #[command(after_help = examples(&[
         (
             "Create the Secrets for three sites in one Kubernetes cluster",

@@ -26,13 +26,14 @@ use pacsvault_model::{
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_runtime::wall_now;
 use pacsvault_security::{
-    Identity, Role, endorsement,
+    Identity, endorsement,
     enrollment::{create_token, parse_chain, parse_token},
-    identity::{extract_public_key, key_digest},
+    identity::extract_public_key,
     pki::{IssuedCertificate, generate_host_key},
 };
 use pacsvault_transport::enrollment;
 use serde_json::{Value, json};
+use toml::Table;
 
 use super::shared::destructive::execute_or_request_approval;
 use crate::{
@@ -59,10 +60,15 @@ pub async fn run(context: &Context, command: Host) -> Result<(), Failure> {
         Host::Token {
             mut holders,
             tenants,
+            without_keys,
             valid_for,
         } => {
             let client = context.connect()?;
             for terms in &mut holders {
+                if without_keys && terms.role() != HostRole::Node {
+                    return Err(Failure::usage("--without-keys applies only to nodes"));
+                }
+                terms.without_keys = without_keys;
                 if matches!(terms.role(), HostRole::Gateway | HostRole::Application) {
                     terms.tenants = tenants.iter().map(ToString::to_string).collect();
                 }
@@ -92,39 +98,11 @@ pub async fn run(context: &Context, command: Host) -> Result<(), Failure> {
                 .await?;
             report_done(context.out, "Revoked all unused join tokens.")
         }
-        Host::Admit { certificates } => {
-            let client = context.connect()?;
-            let mut commands = Vec::new();
-            for path in &certificates {
-                commands.push(to_command(Kind::Admit(read_node(&client, path)?)));
-            }
-            execute_or_request_approval(context, &client, &commands).await?;
-            report_done(context.out, "The nodes can now join.")
-        }
     }
 }
 
 pub fn to_command(kind: Kind) -> Command {
     GovernanceCommand::Host(kind).into()
-}
-
-/// Returns the name and the key in a node certificate of the cluster.
-pub fn read_node(client: &Client, path: &Path) -> Result<v1::Host, Failure> {
-    let chain = parse_chain(
-        &fs::read_to_string(path).map_err(|error| Failure::file("read", path, &error))?,
-    )?;
-    let identity = client.credentials().trust().verify(&chain, wall_now())?;
-    if identity.role != Role::Node {
-        return Err(Failure::usage(format!(
-            "{} is not a node certificate",
-            path_text(path)
-        )));
-    }
-    Ok(v1::Host {
-        name: identity.name,
-        key: key_digest(&chain)?.0.to_vec().into(),
-        ..Default::default()
-    })
 }
 
 /// Applies the defaults of `options`.
@@ -154,8 +132,16 @@ pub fn describe_host(
         socket.connect(endpoint).ok()?;
         Some(socket.local_addr().ok()?.ip().to_string())
     };
+    let mut settings = Table::new();
+    if let Some(path) = &options.settings {
+        let text = fs::read_to_string(path).map_err(|error| Failure::file("read", path, &error))?;
+        settings = text.parse().map_err(|error| {
+            Failure::usage(format!("{} is not valid TOML: {error}", path_text(path)))
+        })?;
+    }
     Ok(Installation {
         role,
+        settings,
         name: options
             .name
             .or_else(|| Some(volume_on(options.disks.first()?)?.node))
@@ -317,7 +303,7 @@ pub async fn create_tokens(
     }
     let authority = authority.ok_or_else(|| {
         Failure::new(ErrorCode::Unavailable, "no running storage node has a host CA")
-            .with_hint("join tokens need a cluster from `pacsvault cluster create`; otherwise use `pacsvault cluster host admit`")
+            .with_hint("start a node that was enrolled with the keys; `pacsvault status` shows which nodes are down")
     })?;
     let known_sites = BTreeSet::from_iter(layout.nodes.values().map(|node| node.site.to_string()));
     let sites = holders.iter().map(|terms| terms.site.clone());

@@ -74,7 +74,7 @@ impl From<Error> for Failure {
             Error::Keys(error) => error.into(),
             Error::Client(error) => error.into(),
             Error::Admin(error) => error.into(),
-            Error::Discovery(error) => error.into(),
+            Error::Discovery(_) => Self::new(ErrorCode::Timeout, message),
             Error::Config(_) | Error::InvalidBackup(_) => Self::usage(message),
             Error::MissingKeys => Self::new(ErrorCode::NotFound, message),
             Error::TestFailed(_) => Self::new(ErrorCode::Timeout, message)

@@ -126,8 +126,8 @@ fn check_cluster(snapshot: &StatusSnapshot) -> Result<(), Failure> {
         });
     }
     if let Err(error) = &view.layout {
-        let hint = "create a cluster with `pacsvault cluster init`, or add this node to one with \
-                    `pacsvault cluster join`";
+        let hint =
+            "see the node's log, or finish `pacsvault cluster create` if it is the first node";
         return Err(Failure::new(error.code, error.message.clone()).with_hint(hint));
     }
     if !unreachable.is_empty() {

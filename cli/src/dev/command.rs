@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use pacsvault_admin::installation::CLIENT_CONFIG_FILE;
 use rustix::process::Signal;
 use tokio::process::Command;
 
@@ -17,7 +18,7 @@ use crate::dev::Error;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Runs a `pacsvault` command in `directory` and returns its standard output. The command finds the
-/// cluster through the `pacsvault.toml` in that directory.
+/// cluster through the `config.toml` in that directory, if there is one.
 pub async fn run_cli<'a>(
     directory: &Path,
     arguments: impl IntoIterator<Item = &'a str>,
@@ -31,6 +32,9 @@ pub async fn run_cli<'a>(
         .current_dir(directory)
         .env("HOME", directory)
         .args(&arguments);
+    if directory.join(CLIENT_CONFIG_FILE).exists() {
+        command.env("PACSVAULT_CONFIG", CLIENT_CONFIG_FILE);
+    }
     let Ok(output) = tokio::time::timeout(COMMAND_TIMEOUT, command.output()).await else {
         let seconds = COMMAND_TIMEOUT.as_secs();
         return Err(Error::unavailable(format!(

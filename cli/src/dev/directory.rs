@@ -2,15 +2,14 @@
 //!
 //! ```text
 //! pacsvault-dev.lock    Marks the directory, and is locked while the cluster runs
-//! pacsvault.toml        Client configuration with an operator certificate
-//! gateway-client.toml   Client configuration with a gateway certificate
-//! gateway.toml          Configuration of the gateway
+//! creating              Exists until a new cluster is complete
+//! config.toml, pki/     The administrator's configuration and certificate
+//! shares/, keys.bundle  The recovery shares and the key bundle
+//! application/          The configuration, certificate and keys of an application
+//! hosts/NAME/           The root directory of each node and of the gateway
 //! web-token             The token of the web interfaces that are not on a loopback address
 //! base-port             The first port of the cluster
-//! initialized           Exists once all nodes have joined the cluster for the first time
 //! s3-access-key.json    The S3 credentials
-//! pki/                  Certificates and encryption keys
-//! nodes/NAME/           Configuration, catalog and volume of each node
 //! logs/NAME.log         Output of each process
 //! run/control.sock      Control socket of the running cluster
 //! ```
@@ -19,9 +18,7 @@
 //!
 //! - A directory that is not empty is used only if it contains the lock file, so unrelated files
 //!   are never modified.
-//! - `nodes/` is created after all keys exist, and keys are generated only while it does not exist.
-//!   An interrupted first start is therefore repeated from the beginning, and keys that may protect
-//!   data are never replaced.
+//! - A first start that was interrupted is repeated from the beginning. Nothing else deletes keys.
 
 use std::{
     fs::{self, DirBuilder, File, TryLockError},
@@ -31,10 +28,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use pacsvault_admin::installation::CLIENT_CONFIG_FILE;
 use pacsvault_runtime::files::{FileLock, IfExists};
 use pacsvault_security::http_auth::generate_token;
 use pacsvault_view::text::path_text;
+use serde_json::Value;
 use tempfile::TempDir;
+use toml::Table;
 
 use crate::dev::{
     Error, PortOrigin,
@@ -43,12 +43,12 @@ use crate::dev::{
     topology::{self, DEFAULT_BASE_PORT, GATEWAY, NODES, Ports},
 };
 
-pub const OPERATOR_CONFIG: &str = "pacsvault.toml";
-pub const GATEWAY_CLIENT_CONFIG: &str = "gateway-client.toml";
+pub const OPERATOR_CONFIG: &str = CLIENT_CONFIG_FILE;
+pub const GATEWAY_CLIENT_CONFIG: &str = "application/config.toml";
 const LOCK_FILE: &str = "pacsvault-dev.lock";
+const CREATING_FILE: &str = "creating";
 const BASE_PORT_FILE: &str = "base-port";
-/// Development certificates are not renewed, so they are valid for ten years.
-const CERTIFICATE_VALIDITY: &str = "3650d";
+const WEB_TOKEN_FILE: &str = "web-token";
 
 /// A data directory that this process has locked. A temporary directory is deleted when the value
 /// is dropped.
@@ -110,7 +110,7 @@ impl DataDirectory {
     /// The nodes record each other's addresses, so a cluster keeps the ports that it was created
     /// with.
     pub fn select_ports(&self, requested: Option<u16>, gateway_ip: IpAddr) -> Result<Ports, Error> {
-        if !self.has_nodes() {
+        if self.is_new() {
             let ports = Ports {
                 base: requested.unwrap_or(DEFAULT_BASE_PORT),
                 gateway_ip,
@@ -139,54 +139,76 @@ impl DataDirectory {
             .map(|()| ports)
     }
 
-    /// Creates the keys, certificates and configuration files of a new cluster. For an existing
-    /// cluster, creates only the configuration files that are missing, so edited files are kept.
-    pub async fn prepare(&self, ports: Ports) -> Result<(), Error> {
-        let is_new = !self.has_nodes();
-        if is_new {
-            self.create_keys().await?;
-        }
-        // An existing file is kept, because the user may have added tenants to it.
-        if !self.path.join(topology::GATEWAY_KEYRING).exists() {
-            let restrict = [
-                "security",
-                "key",
-                "restrict",
-                "main",
-                "--keyring",
-                "pki/keyring.toml",
-            ];
-            let out = ["--out", topology::GATEWAY_KEYRING];
-            run_cli(&self.path, restrict.into_iter().chain(out)).await?;
-        }
-        let write = |path: PathBuf, text: String| {
-            if path.exists() && !is_new {
-                return Ok(());
+    /// Returns whether the cluster has yet to be created.
+    pub fn is_new(&self) -> bool {
+        !self.path.join(BASE_PORT_FILE).exists() || self.path.join(CREATING_FILE).exists()
+    }
+
+    /// Prepares the directory for a start. An existing cluster keeps its edited settings, but is
+    /// reachable from other machines only while that is requested.
+    pub fn prepare(&self, ports: Ports) -> Result<(), Error> {
+        if self.path.join(CREATING_FILE).exists() {
+            for name in ["pki", "shares", "application", "hosts"] {
+                remove_directory(&self.path.join(name))?;
             }
-            create_private_directory(path.parent().unwrap_or(&self.path))?;
-            write_private_file(&path, &text)
-        };
-        write(self.path.join(BASE_PORT_FILE), format!("{}\n", ports.base))?;
-        write(
-            self.path.join(OPERATOR_CONFIG),
-            topology::client_config("operator-dev", ports),
-        )?;
-        write(
-            self.path.join(GATEWAY_CLIENT_CONFIG),
-            topology::client_config("gateway-dev", ports),
-        )?;
-        if !ports.gateway_ip.is_loopback() {
-            let token = format!("{}\n", generate_token());
-            write(self.path.join(topology::WEB_TOKEN_FILE), token)?;
+            for name in [OPERATOR_CONFIG, "keys.bundle"] {
+                // If a file remains, `cluster create` fails and names it.
+                let _ = fs::remove_file(self.path.join(name));
+            }
         }
-        self.set_aside_config_for_other_address(GATEWAY, &ports.dicom_address())?;
-        write(self.config_path(GATEWAY), topology::gateway_config(ports))?;
-        for node in NODES {
-            self.set_aside_config_for_other_address(node, &ports.console_listen_address(node))?;
-            write(self.config_path(node), topology::node_config(node, ports))?;
+        if self.is_new() {
+            write_private_file(&self.path.join(CREATING_FILE), "")?;
+            write_private_file(
+                &self.path.join(BASE_PORT_FILE),
+                &format!("{}\n", ports.base),
+            )?;
+        }
+        if !self.path.join(WEB_TOKEN_FILE).exists() {
+            write_private_file(&self.path.join(WEB_TOKEN_FILE), &generate_token())?;
+        }
+        for process in NODES.into_iter().chain([GATEWAY]) {
+            self.update_listeners(process, ports)?;
         }
         create_private_directory(&self.path.join("logs"))?;
         create_private_directory(&self.path.join(RUN_DIRECTORY))
+    }
+
+    /// Creates the cluster on its first node. The caller must start that node as soon as it
+    /// [is enrolled](Self::is_enrolled).
+    pub fn create_cluster(&self, ports: Ports) -> impl Future<Output = Result<(), Error>> + use<> {
+        let command = "cluster create --sites 2,2,2 --development-policy --out . --site a";
+        let options = self.host_options(NODES[0], ports);
+        let path = self.path.clone();
+        async move {
+            let command = format!("{command} {}", options?);
+            run_cli(&path, command.split(' ')).await.map(drop)
+        }
+    }
+
+    /// Enrolls a node or the gateway.
+    pub async fn enroll(&self, process: &str, ports: Ports) -> Result<(), Error> {
+        let holder = topology::site_of(process)
+            .map_or_else(|| "gateway@a".to_owned(), |site| format!("node@{site}"));
+        self.join(&holder, &self.host_options(process, ports)?)
+            .await
+    }
+
+    /// Enrolls the gateway and the application, which completes a new cluster.
+    pub async fn finish_creation(&self, ports: Ports) -> Result<(), Error> {
+        self.enroll(GATEWAY, ports).await?;
+        self.join("application/client --tenants main", "--out application")
+            .await?;
+        let marker = self.path.join(CREATING_FILE);
+        fs::remove_file(&marker).map_err(|error| Error::file("delete", &marker, error))?;
+        // If the marker returned after a power failure, the next start would delete the data.
+        write_private_file(
+            &self.path.join(BASE_PORT_FILE),
+            &format!("{}\n", ports.base),
+        )
+    }
+
+    pub fn is_enrolled(&self, process: &str) -> bool {
+        self.config_path(process).exists()
     }
 
     /// Returns the token that the web interfaces require, or `None` if they allow anonymous access.
@@ -194,35 +216,15 @@ impl DataDirectory {
         if ports.gateway_ip.is_loopback() {
             return None;
         }
-        let text = fs::read_to_string(self.path.join(topology::WEB_TOKEN_FILE)).ok()?;
+        let text = fs::read_to_string(self.path.join(WEB_TOKEN_FILE)).ok()?;
         Some(text.trim().to_owned())
-    }
-
-    /// Renames a process's configuration if it was written for another address, so that a cluster
-    /// is reachable from other machines only while that is requested.
-    fn set_aside_config_for_other_address(
-        &self,
-        process: &str,
-        address: &str,
-    ) -> Result<(), Error> {
-        let path = self.config_path(process);
-        let expected_address = format!("\"{address}\"");
-        match fs::read_to_string(&path) {
-            Ok(text) if text.contains(&expected_address) => Ok(()),
-            Ok(_) => fs::rename(&path, path.with_extension("toml.old"))
-                .map_err(|error| Error::file("rename", &path, error)),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            Err(error) => Err(Error::file("read", &path, error)),
-        }
     }
 
     /// Returns the path of a process's configuration file.
     pub fn config_path(&self, process: &str) -> PathBuf {
-        if process == GATEWAY {
-            self.path.join("gateway.toml")
-        } else {
-            self.node_directory(process).join("node.toml")
-        }
+        let program = if process == GATEWAY { GATEWAY } else { "node" };
+        self.root(process)
+            .join(format!("etc/pacsvault/{program}.toml"))
     }
 
     /// Returns the path of a process's log.
@@ -230,68 +232,60 @@ impl DataDirectory {
         self.path.join(format!("logs/{process}.log"))
     }
 
-    /// Deletes the catalog and the volume of a stopped node, and replaces its certificate. The
-    /// removal of the lost node will revoke the old one.
-    pub async fn wipe(&self, node: &str) -> Result<(), Error> {
-        for name in ["data", "volume"] {
-            remove_directory(&self.node_directory(node).join(name))?;
+    /// Deletes all files of a stopped node.
+    pub fn wipe(&self, node: &str) -> Result<(), Error> {
+        remove_directory(&self.root(node))
+    }
+
+    fn root(&self, process: &str) -> PathBuf {
+        self.path.join("hosts").join(process)
+    }
+
+    async fn join(&self, holder: &str, options: &str) -> Result<(), Error> {
+        let command = format!("cluster host token --json {holder}");
+        let output = run_cli(&self.path, command.split(' ')).await?;
+        let issued: Value = serde_json::from_str(&output).unwrap_or_default();
+        let token = issued["token"].as_str().unwrap_or_default();
+        let command = format!("cluster host join {token} {options}");
+        run_cli(&self.path, command.split(' ')).await.map(drop)
+    }
+
+    /// Prepares the disk and the settings of a new host, and returns the options that name them.
+    fn host_options(&self, process: &str, ports: Ports) -> Result<String, Error> {
+        let root = format!("hosts/{process}");
+        let mut options =
+            format!("--root {root} --address 127.0.0.1 --settings {root}/settings.toml");
+        let mut settings = topology::listeners(process, ports);
+        if process == GATEWAY {
+            create_private_directory(&self.root(process))?;
+            options.push_str(" --name dev");
+        } else {
+            create_private_directory(&self.root(process).join("volume"))?;
+            options.push_str(&format!(" --name {process} --disk {root}/volume"));
+            settings.extend(topology::node_settings(process, ports));
         }
-        for extension in ["pem", "key"] {
-            // If a file remains, issuing the certificate fails and names it.
-            let _ = fs::remove_file(self.path.join(format!("pki/node-{node}.{extension}")));
-        }
-        self.issue_certificate("node", node).await
+        write_private_file(
+            &self.root(process).join("settings.toml"),
+            &settings.to_string(),
+        )?;
+        Ok(options)
     }
 
-    async fn issue_certificate(&self, role: &str, name: &str) -> Result<(), Error> {
-        let issue = [
-            "security",
-            "pki",
-            "issue",
-            "pki",
-            "--role",
-            role,
-            name,
-            "--valid-for",
-            CERTIFICATE_VALIDITY,
-        ];
-        let hosts = ["--host", "127.0.0.1", "--host", "localhost"];
-        run_cli(&self.path, issue.into_iter().chain(hosts)).await?;
-        Ok(())
-    }
-
-    fn node_directory(&self, node: &str) -> PathBuf {
-        self.path.join("nodes").join(node)
-    }
-
-    fn has_nodes(&self) -> bool {
-        self.path.join("nodes").exists()
-    }
-
-    async fn create_keys(&self) -> Result<(), Error> {
-        remove_directory(&self.path.join("pki"))?;
-        create_private_directory(&self.path.join("pki"))?;
-        run_cli(&self.path, ["security", "pki", "init", "pki"]).await?;
-        // The cluster reports a warning until its root key has been exported.
-        run_cli(
-            &self.path,
-            [
-                "security",
-                "key",
-                "export",
-                "--keyring",
-                "pki/keyring.toml",
-                "--out",
-                "pki/key-shares",
-            ],
-        )
-        .await?;
-        let nodes = NODES.map(|node| ("node", node));
-        for (role, name) in [("operator", "dev"), ("gateway", "dev")]
-            .into_iter()
-            .chain(nodes)
+    /// Replaces the listeners in a process's configuration if they were set up for another address.
+    fn update_listeners(&self, process: &str, ports: Ports) -> Result<(), Error> {
+        let path = self.config_path(process);
+        let address = if process == GATEWAY {
+            ports.dicom_address()
+        } else {
+            ports.console_listen_address(process)
+        };
+        // The process itself reports an invalid file.
+        if let Ok(text) = fs::read_to_string(&path)
+            && !text.contains(&format!("\"{address}\""))
+            && let Ok(mut config) = text.parse::<Table>()
         {
-            self.issue_certificate(role, name).await?;
+            config.extend(topology::listeners(process, ports));
+            write_private_file(&path, &config.to_string())?;
         }
         Ok(())
     }
@@ -333,15 +327,17 @@ mod tests {
             base: DEFAULT_BASE_PORT,
             gateway_ip: ip.parse().expect("an address"),
         };
-        let public_config = topology::gateway_config(ports("0.0.0.0"));
-        assert!(public_config.contains("token_file") && !public_config.contains("allow_anonymous"));
         let path = directory.config_path(GATEWAY);
-        fs::write(&path, public_config).expect("write the configuration");
-        for (ip, is_kept) in [("0.0.0.0", true), ("127.0.0.1", false)] {
+        fs::create_dir_all(directory.root(GATEWAY).join("etc/pacsvault")).expect("a directory");
+        fs::write(&path, "edited = true").expect("write the configuration");
+        for (ip, is_public) in [("0.0.0.0", true), ("127.0.0.1", false)] {
             directory
-                .set_aside_config_for_other_address(GATEWAY, &ports(ip).dicom_address())
-                .expect("the directory is writable");
-            assert_eq!(path.exists(), is_kept, "{ip}");
+                .update_listeners(GATEWAY, ports(ip))
+                .expect("a writable directory");
+            let text = fs::read_to_string(&path).expect("the configuration");
+            assert!(text.contains("edited"));
+            assert_eq!(text.contains("0.0.0.0"), is_public, "{text}");
+            assert_eq!(text.contains("allow_anonymous"), !is_public, "{text}");
         }
     }
 }

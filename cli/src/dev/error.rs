@@ -98,9 +98,6 @@ pub enum Error {
     /// The target of a wipe is a site or the gateway.
     #[error("cannot wipe {0}: only a single node can be wiped")]
     WipeRequiresNode(String),
-    /// A wiped node was started before it was removed from the cluster.
-    #[error("cannot start {0}: its data was deleted, but it is still a member of the cluster")]
-    StillMember(String),
     /// A process of the cluster failed or did not respond. The message usually quotes its log.
     #[error("{0}")]
     Unavailable(String),

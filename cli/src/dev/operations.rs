@@ -106,8 +106,5 @@ fn start_failure(process: &ProcessInfo) -> Error {
     if process.pid.is_some() {
         return Error::unavailable(format!("{name} is running but did not become ready. {log}"));
     }
-    if log.contains("[PV-JOIN-REJECTED]") {
-        return Error::StillMember(name.clone());
-    }
     Error::unavailable(format!("{name} exited. {log}"))
 }

@@ -75,5 +75,10 @@ fn named_config(config_flag: Option<&Path>) -> Option<PathBuf> {
 /// Returns the data directory of the development cluster whose CA certificate `settings` names.
 fn configured_data_dir(settings: &Settings) -> Option<PathBuf> {
     let ca = settings.ca.as_ref()?.canonicalize().ok()?;
-    Some(ca.parent()?.parent()?.to_owned()).filter(|path| directory::is_data_directory(path))
+    let mut directories = ca.ancestors();
+    Some(
+        directories
+            .find(|path| directory::is_data_directory(path))?
+            .to_owned(),
+    )
 }

@@ -5,6 +5,7 @@ use std::{
     fs,
     net::IpAddr,
     path::Path,
+    pin::pin,
     time::{Duration, Instant},
 };
 
@@ -32,7 +33,6 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(90);
 const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// How long a control client has to send its request or to receive the response.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(2);
-const INITIALIZED_FILE: &str = "initialized";
 const ACCESS_KEY_FILE: &str = "s3-access-key.json";
 
 /// A change in the state of the supervised cluster.
@@ -118,7 +118,7 @@ struct PendingShutdown {
 impl Supervisor<'_> {
     async fn start_and_serve(&mut self) -> Result<PendingShutdown, Error> {
         let started_at = Instant::now();
-        self.directory.prepare(self.ports).await?;
+        self.directory.prepare(self.ports)?;
         self.start_nodes().await?;
         let access_key = self.load_or_create_access_key().await?;
         self.start_gateway().await?;
@@ -129,15 +129,37 @@ impl Supervisor<'_> {
         self.serve(&listener, &access_key).await
     }
 
+    async fn create_cluster(&mut self) -> Result<(), Error> {
+        let mut creation = pin!(self.directory.create_cluster(self.ports));
+        loop {
+            if let Ok(result) = timeout(POLL_INTERVAL, &mut creation).await {
+                return result;
+            }
+            if let Some(report) = self.exit_reports().pop() {
+                return Err(startup_failure(&report));
+            }
+            if self.directory.is_enrolled(NODES[0]) {
+                self.processes.start(NODES[0], &self.directory)?;
+            }
+        }
+    }
+
     async fn start_nodes(&mut self) -> Result<(), Error> {
-        let marker = self.directory.path().join(INITIALIZED_FILE);
-        let is_restart = marker.exists();
+        let is_restart = !self.directory.is_new();
+        if !is_restart {
+            self.create_cluster().await?;
+            for node in &NODES[1..] {
+                self.directory.enroll(node, self.ports).await?;
+            }
+        }
+        // A node that was wiped stays stopped.
         for node in NODES {
-            self.processes.start(node, &self.directory)?;
+            if self.directory.is_enrolled(node) {
+                self.processes.start(node, &self.directory)?;
+            }
         }
         let client = readiness::connect(self.directory.path())?;
         let started_at = Instant::now();
-        let mut is_initialized = is_restart;
         loop {
             for report in self.exit_reports() {
                 let running = NODES
@@ -145,28 +167,11 @@ impl Supervisor<'_> {
                     .filter(|node| self.processes.pid(node).is_some())
                     .count();
                 if !is_restart || running <= topology::VOTER_COUNT / 2 {
-                    return Err(Error::unavailable(format!(
-                        "cannot start the development cluster: {report}"
-                    )));
+                    return Err(startup_failure(&report));
                 }
                 (self.on_event)(Event::Exited(&report));
             }
             let statuses = readiness::node_statuses(&client, &self.ports.endpoints()).await;
-            if !is_initialized && statuses.len() == NODES.len() {
-                run_cli(
-                    self.directory.path(),
-                    [
-                        "cluster",
-                        "init",
-                        "--if-not-exists",
-                        "--sites",
-                        "2,2,2",
-                        "--development-policy",
-                    ],
-                )
-                .await?;
-                is_initialized = true;
-            }
             if readiness::is_fully_available(&client, &statuses).await {
                 if is_restart {
                     // The cluster may have been stopped for weeks. If this fails, health reports it.
@@ -180,8 +185,9 @@ impl Supervisor<'_> {
                             .chain(CLUSTER_SETTINGS),
                     )
                     .await?;
+                    self.directory.finish_creation(self.ports).await?;
                 }
-                return directory::write_private_file(&marker, "");
+                return Ok(());
             }
             let has_leader = statuses.iter().any(|status| status.leader.is_some());
             if is_restart && has_leader && started_at.elapsed() > RESTART_GRACE_PERIOD {
@@ -198,9 +204,7 @@ impl Supervisor<'_> {
         while !readiness::reports_ready(&self.ports.operations_address(GATEWAY)).await {
             let reports = self.exit_reports().join(" ");
             if self.processes.pid(GATEWAY).is_none() {
-                return Err(Error::unavailable(format!(
-                    "cannot start the development cluster: {reports}"
-                )));
+                return Err(startup_failure(&reports));
             }
             if !reports.is_empty() {
                 (self.on_event)(Event::Exited(&reports));
@@ -266,7 +270,7 @@ impl Supervisor<'_> {
             let outcome = match request {
                 Request::Info => Ok(()),
                 Request::Stop { target, wipe } => self.stop(&target, wipe).await,
-                Request::Start { target } => self.start(&target),
+                Request::Start { target } => self.start(&target).await,
                 Request::Shutdown => {
                     return Ok(PendingShutdown {
                         client,
@@ -305,14 +309,23 @@ impl Supervisor<'_> {
             (self.on_event)(Event::Killed(&running));
         }
         if wipe {
-            self.directory.wipe(target).await?;
+            self.directory.wipe(target)?;
         }
         Ok(())
     }
 
-    fn start(&mut self, target: &str) -> Result<(), Error> {
+    async fn start(&mut self, target: &str) -> Result<(), Error> {
         let names = topology::resolve_target(target)?;
         for name in names {
+            if !self.directory.is_enrolled(name) {
+                let result = self.directory.enroll(name, self.ports).await;
+                result.map_err(|error| {
+                    Error::unavailable(format!(
+                        "cannot replace {name}, whose data was deleted; first run `pacsvault node \
+                         remove {name} --lost --yes --wait`. {error}"
+                    ))
+                })?;
+            }
             if self.processes.pid(name).is_none() {
                 self.processes.start(name, &self.directory)?;
                 (self.on_event)(Event::Started(name));
@@ -373,6 +386,10 @@ impl Supervisor<'_> {
                 .collect(),
         }
     }
+}
+
+fn startup_failure(report: &str) -> Error {
+    Error::unavailable(format!("cannot start the development cluster: {report}"))
 }
 
 async fn respond(client: &mut UnixStream, response: &Response) {

@@ -1,26 +1,20 @@
-//! The fixed shape of the development cluster: its processes, their ports and their configuration
-//! files.
+//! The fixed shape of the development cluster: its processes, their ports and their settings.
 
 use std::{
     io::ErrorKind,
     net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener},
 };
 
+use toml::{Table, toml};
+
 use crate::dev::{Error, PortOrigin};
 
 /// The registered DICOM port. The other ports follow it.
 pub const DEFAULT_BASE_PORT: u16 = 11112;
-/// The nodes, each named after its site. The first one initializes the cluster.
+/// The nodes, each named after its site. The first one creates the cluster.
 pub const NODES: [&str; 6] = ["a1", "a2", "b1", "b2", "c1", "c2"];
-/// The nodes that clients list as endpoints: one per site, as in production.
-const SEEDS: [&str; 3] = ["a1", "b1", "c1"];
-/// The keyring of the gateway process, relative to the data directory.
-pub const GATEWAY_KEYRING: &str = "pki/gateway-keyring.toml";
 /// The name of the gateway process.
 pub const GATEWAY: &str = "gateway";
-/// The shared token of the web endpoint, relative to the data directory. It is used only if the
-/// gateway is reachable from other machines.
-pub const WEB_TOKEN_FILE: &str = "web-token";
 pub const AE_TITLE: &str = "PACSVAULT";
 /// Number of Raft voters that the cluster chooses among six nodes.
 pub const VOTER_COUNT: usize = 5;
@@ -152,40 +146,6 @@ fn node_index(process: &str) -> Option<u16> {
         .map(|(index, _)| index)
 }
 
-/// Returns the configuration file of a node, which is stored in `nodes/NAME/`.
-pub fn node_config(node: &str, ports: Ports) -> String {
-    let site = site_of(node).unwrap_or_default();
-    let listen = ports.grpc_address(node).unwrap_or_default();
-    let operations = ports.console_listen_address(node);
-    let console_access = if ports.gateway_ip.is_unspecified() {
-        format!("token_file = \"../../{WEB_TOKEN_FILE}\"")
-    } else {
-        "allow_anonymous = true".to_owned()
-    };
-    let endpoints = ports.endpoints();
-    format!(
-        r#"name = "{node}"
-site = "{site}"
-data_dir = "data"
-listen = "{listen}"
-ops_listen = "{operations}"
-join = {endpoints:?}
-
-[tls]
-ca = "../../pki/ca.pem"
-cert = "../../pki/node-{node}.pem"
-key = "../../pki/node-{node}.key"
-
-[console]
-{console_access}
-
-[[volumes]]
-path = "volume"
-capacity = "4GiB"
-"#
-    )
-}
-
 /// The initial cluster configuration. Short delays let users watch a repair, and any AE title may
 /// connect.
 pub const CLUSTER_SETTINGS: [&str; 4] = [
@@ -195,48 +155,38 @@ pub const CLUSTER_SETTINGS: [&str; 4] = [
     "dicom.default_allow=store,query,retrieve",
 ];
 
-/// Returns the configuration file of the gateway, which is stored in the data directory.
-pub fn gateway_config(ports: Ports) -> String {
-    let operations = ports.operations_address(GATEWAY);
-    let connection = client_config("gateway-dev", ports);
-    let dicom = ports.dicom_address();
-    let web = ports.web_address();
-    let web_access = if ports.gateway_ip.is_loopback() {
-        "allow_anonymous = true".to_owned()
-    } else {
-        format!("token_file = \"{WEB_TOKEN_FILE}\"")
-    };
-    let s3 = ports.s3_address();
-    format!(
-        r#"ops_listen = "{operations}"
-
-[cluster]
-{connection}keyring = "{GATEWAY_KEYRING}"
-
-[dicom]
-listen = "{dicom}"
-
-[web]
-listen = "{web}"
-{web_access}
-
-[s3]
-listen = "{s3}"
-"#
-    )
+/// Returns the settings of a node that never change.
+pub fn node_settings(node: &str, ports: Ports) -> Table {
+    let address = ports.grpc_address(node).unwrap_or_default();
+    toml! {
+        listen = (address.clone())
+        advertise = address
+        data_dir = "../../data"
+        volumes = [{path = "../../volume", capacity = "4GiB"}]
+    }
 }
 
-/// Returns the connection settings of a client that uses the certificate `pki/IDENTITY.pem`.
-pub fn client_config(identity: &str, ports: Ports) -> String {
-    let endpoints: Vec<String> = SEEDS
-        .into_iter()
-        .filter_map(|node| ports.grpc_address(node))
-        .collect();
-    format!(
-        r#"endpoints = {endpoints:?}
-ca = "pki/ca.pem"
-cert = "pki/{identity}.pem"
-key = "pki/{identity}.key"
-"#
-    )
+/// Returns the settings of a process that depend on [`Ports::gateway_ip`].
+pub fn listeners(process: &str, ports: Ports) -> Table {
+    let access = |is_public| {
+        if is_public {
+            toml! { token_file = "../../../../web-token" }
+        } else {
+            toml! { allow_anonymous = true }
+        }
+    };
+    if process != GATEWAY {
+        return toml! {
+            ops_listen = (ports.console_listen_address(process))
+            console = (access(ports.gateway_ip.is_unspecified()))
+        };
+    }
+    let mut web = access(!ports.gateway_ip.is_loopback());
+    web.insert("listen".to_owned(), ports.web_address().into());
+    toml! {
+        ops_listen = (ports.operations_address(GATEWAY))
+        dicom = {listen = (ports.dicom_address())}
+        s3 = {listen = (ports.s3_address())}
+        web = web
+    }
 }

@@ -32,7 +32,7 @@ fn pki_init_creates_a_usable_ca_only_once() {
     let created = pacsvault(dir.path(), &["security", "pki", "init", "pki"]);
     assert!(created.status.success(), "{}", stderr(&created));
     assert!(
-        stdout(&created).contains("pacsvault security pki issue pki --role node"),
+        stdout(&created).contains("pacsvault security key export"),
         "the output must name the next step"
     );
     let issued = pacsvault(
@@ -84,106 +84,20 @@ fn gateway_secret_contains_the_certificate_with_the_requested_name() {
 }
 
 #[test]
-fn expiring_certificate_is_reported_until_renewed_under_a_new_ca() {
+fn commands_warn_of_an_expiring_certificate() {
     let dir = tempfile::tempdir().expect("a directory");
-    let run = |arguments: &[&str]| {
-        let output = pacsvault(dir.path(), arguments);
-        assert!(
-            output.status.success(),
-            "{arguments:?}: {}",
-            stderr(&output)
-        );
-        stdout(&output)
-    };
-    run(&["security", "pki", "init", "old"]);
-    run(&[
-        "security",
-        "pki",
-        "issue",
-        "elsewhere",
-        "--ca-dir",
-        "old",
-        "--role",
-        "node",
-        "east-1",
-        "--host",
-        "10.1.0.5",
-        "--valid-for",
-        "2d",
-    ]);
-    assert!(
-        !dir.path().join("elsewhere/ca.key").exists()
-            && dir.path().join("elsewhere/node-east-1.key").exists()
-    );
-    std::fs::write(
-        dir.path().join("elsewhere/invalid.pem"),
-        "not a certificate",
-    )
-    .expect("written");
-    let listed = pacsvault(dir.path(), &["security", "pki", "list", "old", "elsewhere"]);
-    assert_eq!(
-        listed.status.code(),
-        Some(1),
-        "the certificate expires soon"
-    );
-    assert!(
-        stderr(&listed).contains("PV-CERTIFICATE-EXPIRING")
-            && stdout(&listed).contains("node/east-1")
-    );
-    assert!(
-        stderr(&listed).contains("Skipped elsewhere/invalid.pem"),
-        "{}",
-        stderr(&listed)
-    );
-    assert_eq!(
-        pacsvault(
-            dir.path(),
-            &["security", "pki", "list", "elsewhere/invalid.pem"]
-        )
-        .status
-        .code(),
-        Some(1)
-    );
-    // Commands other than `status` also warn about the expiring certificate.
-    let connection_flags = "--endpoints 127.0.0.1:1 --ca old/ca.pem --cert \
-                            elsewhere/node-east-1.pem --key elsewhere/node-east-1.key";
-    let arguments: Vec<&str> = ["storage", "repair", "status"]
-        .into_iter()
-        .chain(connection_flags.split(' '))
-        .collect();
-    let warnings = stderr(&pacsvault(dir.path(), &arguments));
+    let run = |line: &str| pacsvault(dir.path(), &line.split(' ').collect::<Vec<_>>());
+    run("security pki init pki");
+    run("security pki issue pki --role node east-1 --valid-for 2d");
+    let warnings = stderr(&run(
+        "storage repair status --endpoints 127.0.0.1:1 --ca pki/ca.pem --cert pki/node-east-1.pem \
+         --key pki/node-east-1.key",
+    ));
     assert!(
         warnings.contains(
             "warning[PV-CERTIFICATE-EXPIRING]: the certificate of node/east-1 expires in"
         ),
         "{warnings}"
-    );
-    run(&[
-        "security",
-        "pki",
-        "init",
-        "new",
-        "--replace",
-        "--ca-dir",
-        "old",
-    ]);
-    run(&[
-        "security",
-        "pki",
-        "renew",
-        "next",
-        "--ca-dir",
-        "new",
-        "elsewhere/node-east-1.pem",
-    ]);
-    let ca_pems = ["new/ca.pem", "old/ca.pem"].map(|file| {
-        std::fs::read_to_string(dir.path().join(file)).expect("the CA certificate exists")
-    });
-    std::fs::write(dir.path().join("next/ca.pem"), ca_pems.concat()).expect("written");
-    let listed = run(&["security", "pki", "list", "next"]);
-    assert!(
-        listed.contains("node/east-1") && listed.matches("next/ca.pem").count() == 2,
-        "{listed}"
     );
 }
 

@@ -73,9 +73,7 @@ checks! {
             has no recovery shares.",
         ok_summary: "No running process has an outdated or unreadable keyring.",
         impact: "Studies cannot be stored or read wherever their keys are missing.",
-        next_step: "Take the action in the finding, or install the current keyring.toml on the \
-            named process. For a gateway, create the file with `pacsvault security key \
-            restrict`.",
+        next_step: "Take the action in the finding.",
         runbook: "docs/runbooks/keyring-outdated.md",
     }
     Clocks {

@@ -47,10 +47,7 @@ pub enum Error {
         limit: usize,
     },
     /// The keyring was not derived from the given root key.
-    #[error(
-        "the root key does not match the keyring; use the recovery.key and keyring.toml that were \
-         created by the same `pacsvault security pki init`"
-    )]
+    #[error("the root key does not match the keyring; use the recovery shares of this cluster")]
     RootKeyMismatch,
     /// The keyring names another root key than the catalog.
     #[error(

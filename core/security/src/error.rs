@@ -11,10 +11,7 @@ use pacsvault_model::ids::{ClusterId, Date};
 #[non_exhaustive]
 pub enum Error {
     /// A certificate or key file cannot be read.
-    #[error(
-        "cannot read {path} (check the path in the configuration, or create the file with \
-         `pacsvault security pki issue`)"
-    )]
+    #[error("cannot read {path} (check the path in the configuration)")]
     ReadFile {
         path: PathBuf,
         #[source]
@@ -43,8 +40,7 @@ pub enum Error {
     /// A certificate does not contain exactly one valid identity URI.
     #[error(
         "the certificate must contain exactly one URI of the form \
-         pacsvault://<cluster>/<role>/<name>, but {found}; issue a certificate with `pacsvault \
-         security pki issue`"
+         pacsvault://<cluster>/<role>/<name>, but {found}"
     )]
     Identity {
         /// A description of the URIs that the certificate contains.
@@ -97,8 +93,7 @@ pub enum Error {
     },
     /// The private key does not match the certificate.
     #[error(
-        "the private key does not match the certificate; use the two files that were created by \
-         the same `pacsvault security pki issue`"
+        "the private key does not match the certificate; check both paths in the configuration"
     )]
     KeyMismatch,
     /// The `ca.pem` in a directory contains no certificate that matches its `ca.key`.

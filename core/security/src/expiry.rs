@@ -8,7 +8,7 @@
 use pacsvault_model::ids::WallMillis;
 use pacsvault_ports::peer::{ErrorCode, Warning};
 
-use crate::{CertificateKind, Credentials, Role};
+use crate::{CertificateKind, Credentials};
 
 /// Returns a warning for each certificate of this process that has expired or will expire soon.
 pub fn warnings(credentials: &Credentials, now: WallMillis) -> Vec<Warning> {
@@ -36,17 +36,12 @@ fn warning(
     now: WallMillis,
 ) -> Warning {
     let identity = credentials.identity();
-    let (subject, action) = match (kind, identity.role) {
-        (CertificateKind::Own, Role::Node) => (
+    let (subject, action) = match kind {
+        CertificateKind::Own => (
             format!("the certificate of {identity}"),
-            "renew it with `pacsvault security pki renew`, replace the old files, and reload the node \
-             (`systemctl reload pacsvault-node` or SIGHUP)",
+            "see docs/runbooks/renew-certificates.md",
         ),
-        (CertificateKind::Own, _) => (
-            format!("the certificate of {identity}"),
-            "renew it with `pacsvault security pki renew` and replace the old files",
-        ),
-        (CertificateKind::Authority, _) => (
+        CertificateKind::Authority => (
             "a cluster CA certificate".to_owned(),
             "rotate the CA with `pacsvault security pki rotate-ca`, or remove this certificate from ca.pem \
              if the rotation is complete; see docs/operations/certificates.md",

@@ -36,7 +36,7 @@ use rcgen::{
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 
 use crate::{
-    Error, Expiry, Identity, Role,
+    Error, Identity, Role,
     credentials::TrustStore,
     endorsement,
     identity::{self, parse_chain},
@@ -286,8 +286,7 @@ impl Authority {
 
     /// Issues a certificate and writes it to `dir` as `<role>-<name>.pem` and `<role>-<name>.key`.
     ///
-    /// Existing files are never overwritten. To renew a certificate, call [`Authority::renew`] with
-    /// a different directory, and then replace the old files.
+    /// Existing files are never overwritten.
     ///
     /// # Errors
     ///
@@ -316,39 +315,6 @@ impl Authority {
             certificate: dir.join(certificate),
             key: dir.join(key),
         })
-    }
-
-    /// Issues a certificate with a new key and with the identity and hosts of `old_pem`, and writes
-    /// it to `dir`.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::ClusterMismatch`] if the old certificate belongs to a different cluster,
-    /// [`Error::Malformed`] if it is invalid or is a CA certificate, or the errors of
-    /// [`Authority::issue`].
-    pub fn renew(
-        &self,
-        dir: &Path,
-        old_pem: &str,
-        now: WallMillis,
-        days: u32,
-    ) -> Result<(Identity, IssuedFiles), Error> {
-        let old_info = read_certificates(old_pem, "the certificate")?.swap_remove(0);
-        let identity = old_info.identity.ok_or_else(|| Error::Malformed {
-            what: "the certificate".to_owned(),
-            reason: "a CA certificate cannot be renewed; replace it with `pacsvault security pki rotate-ca`"
-                .to_owned(),
-        })?;
-        let identity = identity.expect_cluster(self.cluster)?;
-        let request = CertificateRequest {
-            role: identity.role,
-            name: &identity.name,
-            hosts: &old_info.hosts,
-            now,
-            days,
-        };
-        let files = self.issue(dir, &request)?;
-        Ok((identity, files))
     }
 }
 
@@ -486,50 +452,6 @@ pub fn write_self_signed(
             pem: &issued.certificate_pem,
         },
     )
-}
-
-/// The unverified contents of a certificate.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CertificateInfo {
-    /// The holder's identity, or `None` if the certificate has no valid identity, as is the case
-    /// for a CA certificate.
-    pub identity: Option<Identity>,
-    /// The DNS names and IP addresses in the certificate.
-    pub hosts: Vec<String>,
-    pub expiry: Expiry,
-}
-
-/// Parses the certificates in `pem` without verifying them. The result is never empty.
-///
-/// The first certificate must belong to a cluster member or a cluster CA. Later ones may belong to
-/// external CAs. `source_name` identifies the input in error messages.
-///
-/// # Errors
-///
-/// Fails if the input is malformed, or if the first certificate does not belong to a cluster member
-/// or a cluster CA.
-pub fn read_certificates(pem: &str, source_name: &str) -> Result<Vec<CertificateInfo>, Error> {
-    let malformed = |reason: String| Error::Malformed {
-        what: source_name.to_owned(),
-        reason,
-    };
-    let certificates =
-        CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>();
-    let certificates = certificates.map_err(|error| malformed(error.to_string()))?;
-    let first = certificates
-        .first()
-        .ok_or_else(|| malformed("no certificate found".to_owned()))?;
-    if identity::authority_cluster(first).is_err() {
-        Identity::from_certificate(first)?;
-    }
-    let to_info = |der: &CertificateDer<'_>| {
-        Ok(CertificateInfo {
-            identity: Identity::from_certificate(der).ok(),
-            hosts: identity::hosts(der)?,
-            expiry: Expiry::from_certificate(der)?,
-        })
-    };
-    certificates.iter().map(to_info).collect()
 }
 
 /// Splits PEM text into its certificate blocks, without re-encoding them.

@@ -33,8 +33,8 @@ impl Caller {
             return Ok(());
         }
         let text = format!(
-            "the request was not processed because the certificate of {} has expired; renew it \
-             with `pacsvault security pki renew`",
+            "the request was not processed because the certificate of {} has expired; see \
+             docs/runbooks/renew-certificates.md",
             self.identity
         );
         Err(RequestError::new(

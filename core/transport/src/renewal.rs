@@ -27,7 +27,7 @@ use pacsvault_runtime::{
     wall_now,
 };
 use pacsvault_security::{
-    Credentials, Expiry, Identity, Role, TrustStore,
+    Credentials, Error as SecurityError, Expiry, Identity, Role, TrustStore,
     identity::{Chain, has_host_authority, is_request, key_digest, parse_chain},
     pki::{HOST_CA_FILE, HostAuthority, IssuedCertificate, split_pem_blocks},
 };
@@ -71,12 +71,16 @@ impl Renewal {
     ///
     /// # Errors
     ///
-    /// Fails if the certificate is invalid and no node renews it.
+    /// Fails if the certificate has expired and no node renews it. Loading the files reports any other
+    /// defect.
     pub async fn ensure_current(&self, endpoints: &[String]) -> io::Result<()> {
         let Some(chain) = self.enrolled_chain() else {
             return Ok(());
         };
-        if self.load().is_err()
+        let is_expired = self
+            .load()
+            .is_err_and(|error| matches!(error.downcast(), Ok(SecurityError::NotValidNow { .. })));
+        if (is_expired || is_request(&chain))
             && let Ok(authority) = HostAuthority::open(&self.ca)
             && let Ok(identity) = Identity::from_certificate(&chain[0])
             && identity.role == Role::Node
@@ -100,7 +104,8 @@ impl Renewal {
                 Err(error) if is_request(&chain) => {
                     tracing::info!(%error, "waiting for the first certificate")
                 }
-                result => return result,
+                Err(error) if is_expired => return Err(error),
+                Ok(()) | Err(_) => return Ok(()),
             }
             sleep(EXCHANGE_INTERVAL).await;
         }

@@ -274,7 +274,7 @@ fn redeem(
 }
 
 /// Returns the member of which `host` is a new installation: the owner of its `volume`, or the
-/// witness with its name, which has no data to lose.
+/// witness or object store node with its name, which has no disks.
 fn former_installation<'a>(
     txn: &'a Txn<'_, '_>,
     host: &v1::Host,
@@ -284,9 +284,7 @@ fn former_installation<'a>(
         |node: &&Node| node.name.as_str() == host.name && node.state != NodeState::Removed;
     if volume.is_empty() {
         let member = txn.layout.nodes.values().find(is_same);
-        return Ok(
-            member.filter(|node| host.role() == HostRole::Witness && !node.roles.stores_shards())
-        );
+        return Ok(member.filter(|node| host.role() != HostRole::Gateway && !node.roles.storage));
     }
     let volume = VolumeId(parse_fixed("volume", volume).map_err(rejected)?);
     match txn.layout.node_of(volume).filter(is_same) {

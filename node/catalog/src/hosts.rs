@@ -27,8 +27,7 @@ pub fn token(view: &dyn View, proof: &[u8]) -> Result<Option<v1::JoinTokenRecord
 
 /// Returns whether `principal` is enrolled with a key other than `key`.
 pub fn has_other_key(view: &dyn View, principal: &Principal, key: Digest) -> Result<bool, Error> {
-    Ok(get(view, principal)?
-        .is_some_and(|host| host.role() != HostRole::Unspecified && host.key != key.0[..]))
+    Ok(get(view, principal)?.is_some_and(|host| host.key != key.0[..]))
 }
 
 /// Returns the record of an enrolled or admitted host.
@@ -92,21 +91,17 @@ pub(crate) fn check_join(
         .as_ref()
         .zip(join.key)
         .is_some_and(|(host, key)| host.key == key.0[..]);
-    let is_enrolled = host
-        .as_ref()
-        .is_some_and(|host| host.role() != HostRole::Unspecified);
-    if (is_enrolled || !is_member)
+    if (host.is_some() || !is_member)
         && !is_admitted
         && !scan_prefix(view, Table::Host.key(&[]), 1)?.is_empty()
     {
         return Err(Rejection::ClusterState(format!(
-            "waiting for node {} to be admitted; enroll it with `pacsvault cluster host token`, or admit its \
-             certificate with `pacsvault cluster host admit`",
+            "waiting for node {} to be admitted; enroll it with `pacsvault cluster host token`",
             join.name
         ))
         .into());
     }
-    if let Some(host) = host.filter(|_| is_enrolled)
+    if let Some(host) = host
         && (host.site != join.site.as_str()
             || host.role() == HostRole::Witness && join.roles.stores_shards())
     {

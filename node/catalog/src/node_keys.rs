@@ -48,9 +48,8 @@ pub fn is_revoked(
 /// Explains a revocation, and how to add a replacement for the node.
 pub fn describe_revocation(name: &NodeName) -> String {
     format!(
-        "node {name} has been removed from the cluster, which revoked its certificate; to join a \
-         replacement, start it with an empty data directory and a new certificate from `pacsvault \
-         cluster host join` or `pacsvault security pki issue`"
+        "node {name} has been removed from the cluster, which revoked its certificate; enroll a \
+         replacement with empty disks and a token from `pacsvault cluster host token`"
     )
 }
 

@@ -196,8 +196,7 @@ impl LocalNode {
         if self.is_initialized() || self.policy().message().version > 0 {
             return Ok(());
         }
-        let text = "this node is not a cluster member yet; an operator can run `pacsvault cluster \
-                    init` or `pacsvault cluster join`";
+        let text = "this node is not a cluster member yet";
         Err(RequestError::new(Class::Retry, ErrorCode::NotMember, text))
     }
 

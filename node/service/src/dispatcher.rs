@@ -10,8 +10,8 @@ use pacsvault_model::{
 use pacsvault_ports::{
     BoxFuture,
     peer::{
-        Accepted, Class, ErrorCode, GetShard, InitCluster, JoinVia, Principal, Reply, Request,
-        RequestError, Service, Target, TransferLeader, VerifyShards,
+        Accepted, Class, ErrorCode, GetShard, InitCluster, Principal, Reply, Request, RequestError,
+        Service, Target, TransferLeader, VerifyShards,
     },
     trace_context::TraceContext,
 };
@@ -157,9 +157,6 @@ impl Dispatcher {
                     .await
                     .map(Reply::Join),
             },
-            Request::JoinVia(JoinVia { seeds }) => Box::pin(node.membership.join_via(&seeds))
-                .await
-                .map(|id| Reply::JoinVia(node.membership.join_response(id))),
             Request::InitCluster(InitCluster {
                 profiles,
                 client_time,

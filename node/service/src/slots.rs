@@ -42,8 +42,8 @@ impl ReplicaSlot {
     pub(crate) fn require(&self) -> Result<Arc<dyn Replica>, RequestError> {
         self.get().ok_or_else(|| {
             let text = format!(
-                "node {} is not a member of a cluster yet; run `pacsvault cluster init` if it is \
-                 the first node, or set `join` in its configuration",
+                "node {} is not a member of a cluster yet; see its log, or finish `pacsvault cluster \
+                 create` if it is the first node",
                 self.name
             );
             RequestError::new(Class::Retry, ErrorCode::NotMember, text)

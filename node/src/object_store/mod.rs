@@ -80,10 +80,9 @@ pub async fn open(
 
 fn load_key(config: &ObjectStoreConfig, keys: &Keys) -> anyhow::Result<ObjectStoreKey> {
     let Some(path) = &config.key_file else {
-        let keyring = keys.for_read().context(
-            "an object store node needs a keyring, or object_store.key_file from `pacsvault security key \
-             object-store`",
-        )?;
+        let keyring = keys
+            .for_read()
+            .context("an object store node needs a keyring or object_store.key_file")?;
         return Ok(ObjectStoreKey::derive(&keyring)?);
     };
     let text =

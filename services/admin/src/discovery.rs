@@ -13,7 +13,7 @@ use pacsvault_ports::peer::{
     Class, ErrorCode, NodeStatus, Peer, Reply, Request, RequestError, Target,
 };
 
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Whether a cluster exists, as determined from the status of all endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,9 +34,6 @@ pub struct Inconclusive(pub String);
 ///
 /// The endpoints in `optional` count only if they respond.
 ///
-/// `on_waiting` receives a description of the endpoints that are not ready, whenever that
-/// description changes.
-///
 /// # Errors
 ///
 /// Returns [`Inconclusive`] if some endpoints are still not ready after `timeout`.
@@ -45,10 +42,8 @@ pub async fn wait(
     first_node: &str,
     optional: &[String],
     timeout: Duration,
-    on_waiting: impl Fn(&str),
 ) -> Result<Discovery, Inconclusive> {
     let started_at = Instant::now();
-    let mut last_reported = String::new();
     let mut targets = client.seeds();
     if targets.iter().all(|target| target.address != first_node) {
         targets.push(Target {
@@ -82,10 +77,6 @@ pub async fn wait(
         };
         if started_at.elapsed() > timeout {
             return Err(Inconclusive(not_ready));
-        }
-        if last_reported != not_ready {
-            on_waiting(&not_ready);
-            last_reported = not_ready;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -33,6 +33,8 @@ use pacsvault_volume::{Identity, format::IDENTITY_NAME};
 use serde_json::json;
 
 const NODE_PORT: u16 = 7400;
+/// The settings that follow from the token and the other options.
+const ENROLLED_SETTINGS: [&str; 4] = ["name", "site", "tls", "cluster"];
 const READINESS_INTERVAL: Duration = Duration::from_millis(500);
 const READINESS_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -51,6 +53,8 @@ pub struct Installation {
     pub disks: Vec<PathBuf>,
     /// The directory that contains `etc` and `var`.
     pub root: PathBuf,
+    /// The settings and tables that replace the generated ones in the configuration file.
+    pub settings: toml::Table,
 }
 
 impl Installation {
@@ -64,6 +68,9 @@ impl Installation {
 
     /// Returns the `HOST:PORT` of a node.
     pub fn endpoint(&self) -> String {
+        if let Some(address) = self.setting("advertise") {
+            return address.to_owned();
+        }
         match self.address.parse() {
             Ok(ip) => SocketAddr::new(ip, NODE_PORT).to_string(),
             Err(_) => format!("{}:{NODE_PORT}", self.address),
@@ -84,9 +91,18 @@ impl Installation {
                 config.display()
             ));
         }
-        if (self.role == HostRole::Node) == self.disks.is_empty() {
+        if let Some(name) = ENROLLED_SETTINGS
+            .iter()
+            .find(|name| self.settings.contains_key(**name))
+        {
+            return Err(format!("--settings cannot set `{name}`"));
+        }
+        let has_storage = !self.disks.is_empty() || self.has_bucket();
+        if (self.role == HostRole::Node) != has_storage {
             return Err(
-                "a storage node needs at least one --disk, and other hosts take none".to_owned(),
+                "a node needs at least one --disk, or [object_store] in --settings; other hosts \
+                 take neither"
+                    .to_owned(),
             );
         }
         let volume = self.check_disks()?;
@@ -160,6 +176,7 @@ impl Installation {
             (dir.join("ca.pem"), &enrollment.ca),
             (dir.join(KEYRING_FILE), &enrollment.keyring),
             (dir.join(HOST_CA_FILE), &enrollment.host_ca),
+            (dir.join("object-store.key"), &enrollment.object_store_key),
             (dir.join("web-token"), &web_token.unwrap_or_default()),
             (self.config_path(), &self.config_text(enrollment)),
         ] {
@@ -250,6 +267,14 @@ impl Installation {
         }
     }
 
+    fn setting(&self, name: &str) -> Option<&str> {
+        self.settings.get(name)?.as_str()
+    }
+
+    fn has_bucket(&self) -> bool {
+        self.settings.contains_key("object_store")
+    }
+
     fn is_system_root(&self) -> bool {
         self.root == Path::new("/")
     }
@@ -265,6 +290,12 @@ impl Installation {
     }
 
     fn operations_address(&self) -> SocketAddr {
+        if let Some(address) = self
+            .setting("ops_listen")
+            .and_then(|text| text.parse().ok())
+        {
+            return address;
+        }
         let port = if self.role == HostRole::Gateway {
             9401
         } else {
@@ -287,7 +318,10 @@ impl Installation {
     }
 
     fn data_dir(&self) -> PathBuf {
-        self.root.join("var/lib/pacsvault")
+        self.setting("data_dir").map_or_else(
+            || self.root.join("var/lib/pacsvault"),
+            |path| self.root.join("etc/pacsvault").join(path),
+        )
     }
 
     fn config_text(&self, enrollment: &v1::EnrollResponse) -> String {
@@ -308,10 +342,12 @@ impl Installation {
                 "web": {"listen": SocketAddr::new(private_ip, 8042), "token_file": "gateway/web-token"},
             })
         } else {
-            let roles: &[&str] = if self.role == HostRole::Node {
-                &["storage", "voter"]
-            } else {
+            let roles: &[&str] = if self.role == HostRole::Witness {
                 &["witness"]
+            } else if self.has_bucket() {
+                &["object-store", "voter"]
+            } else {
+                &["storage", "voter"]
             };
             let volumes = Vec::from_iter(
                 self.disks
@@ -331,7 +367,13 @@ impl Installation {
                 "volumes": volumes,
             })
         };
-        let tables = toml::to_string(&settings).expect("the settings consist of strings");
+        let mut tables = toml::Table::try_from(settings).expect("the settings consist of strings");
+        tables.extend(self.settings.clone());
+        if let Some(toml::Value::Table(bucket)) = tables.get_mut("object_store")
+            && !enrollment.object_store_key.is_empty()
+        {
+            bucket.insert("key_file".to_owned(), "node/object-store.key".into());
+        }
         format!(
             "# The settings of this host. For the shared ones, see `pacsvault cluster config`.\n{tables}"
         )
@@ -439,6 +481,7 @@ mod tests {
             address: address.to_owned(),
             disks: vec![disk.to_owned()],
             root: "/".into(),
+            settings: toml::Table::new(),
         }
     }
 

@@ -17,7 +17,7 @@ use pacsvault_keys::{file::KEYRING_FILE, object_store::ObjectStoreKey};
 use pacsvault_model::ids::{SiteName, Tenant, WallMillis};
 use pacsvault_runtime::{files::IfExists, wall_now};
 use pacsvault_security::{
-    Authority, Role,
+    Authority, Credentials, Expiry, Role,
     http_auth::generate_token,
     pki::{
         CertificateRequest, HOST_CA_FILE, HostAuthority, MEMBER_DAYS_DEFAULT, write_self_signed,
@@ -46,6 +46,8 @@ pub const OBJECT_STORE_KEY_ENTRY: &str = "object-store.key";
 pub const NAME_PREFIX: &str = "pacsvault";
 /// The file in which the restricted keyring of the gateways is kept.
 const GATEWAY_KEYRING_FILE: &str = "pacsvault-gateway-keyring.toml";
+/// Renewal starts 60 days before the cluster would warn about the expiry.
+const RENEW_BEFORE_EXPIRY_MS: u64 = 90 * 86_400_000;
 const WEBHOOK_NAME: &str = "eviction-webhook";
 /// The webhook's certificate is long-lived because it grants no access and its expiry is not
 /// monitored.
@@ -205,6 +207,14 @@ pub fn ensure_host_authority(
     Ok(authority.create_host_authority(dir, now)?)
 }
 
+/// Returns whether `authority` has issued a client's certificate, and it is not due for renewal.
+pub fn is_current(authority: &Authority, certificate: &str, key: &str, now: WallMillis) -> bool {
+    Credentials::from_pem(authority.certificate_pem(), certificate, key, now)
+        .ok()
+        .and_then(|credentials| Expiry::of_chain(credentials.chain()))
+        .is_some_and(|expiry| expiry.at.0.saturating_sub(now.0) > RENEW_BEFORE_EXPIRY_MS)
+}
+
 /// Returns the name of a node, which is also the name of its pod.
 pub fn node_name(site: &SiteName, ordinal: u8) -> String {
     format!("{NAME_PREFIX}-{site}-{ordinal}")
@@ -317,16 +327,25 @@ impl PkiDirectory<'_> {
         Ok([secret(namespace, &name, &files), registration])
     }
 
-    /// Returns the certificate and the private key of a client, and issues them first if they do
-    /// not exist.
+    /// Returns the certificate and the private key of a client, and issues them first unless they
+    /// are current.
     fn load_or_issue(&self, request: &CertificateRequest<'_>) -> Result<(String, String), Error> {
         let stem = format!("{}-{}", request.role, request.name);
-        if !self.dir.join(format!("{stem}.pem")).exists() {
-            self.authority.issue(self.dir, request)?;
+        let [certificate, key] = ["pem", "key"].map(|suffix| format!("{stem}.{suffix}"));
+        if let (Ok(certificate), Ok(key)) = (self.read(&certificate), self.read(&key))
+            && is_current(self.authority, &certificate, &key, request.now)
+        {
+            return Ok((certificate, key));
         }
-        Ok((
-            self.read(&format!("{stem}.pem"))?,
-            self.read(&format!("{stem}.key"))?,
-        ))
+        let issued = self.authority.certify(request)?;
+        for (name, text) in [
+            (key, &issued.key_pem),
+            (certificate, &issued.certificate_pem),
+        ] {
+            let path = self.dir.join(name);
+            pacsvault_runtime::files::write(&path, text.as_bytes(), 0o600, IfExists::Replace)
+                .map_err(|error| Error::file("write", &path, error))?;
+        }
+        Ok((issued.certificate_pem, issued.key_pem))
     }
 }

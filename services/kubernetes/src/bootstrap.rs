@@ -77,7 +77,7 @@ impl Cluster for Client {
             .get(settings.sites.len()..)
             .unwrap_or_default();
         let discovery =
-            discovery::wait(self, &first_node.address, witnesses, Duration::ZERO, |_| ()).await?;
+            discovery::wait(self, &first_node.address, witnesses, Duration::ZERO).await?;
         if discovery == Discovery::ClusterExists {
             return Ok(());
         }

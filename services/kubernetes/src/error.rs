@@ -59,7 +59,7 @@ pub enum Error {
          delete the ConfigMap pacsvault-state to initialize an empty cluster"
     )]
     ClusterLost,
-    #[error("waiting for another site or `pacsvault cluster init` to initialize the cluster")]
+    #[error("waiting for another site to initialize the cluster")]
     NotInitialized,
     #[error("waiting for these nodes to join the cluster: {0}")]
     NodesMissing(String),

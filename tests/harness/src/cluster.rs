@@ -1,4 +1,7 @@
-//! A cluster on this machine: its certificates, configuration files and node processes.
+//! A cluster on this machine, whose nodes are enrolled as in production when they first start.
+//!
+//! The directory `pki` keeps a copy of the CA and of all keys, with which tests act as any client or
+//! attacker.
 //!
 //! # Invariants
 //!
@@ -19,6 +22,7 @@ use std::{
 
 use anyhow::{Context, bail};
 use serde_json::Value;
+use toml::{Table, toml};
 
 use crate::{
     cleanup_guard::CleanupGuard,
@@ -28,6 +32,8 @@ use crate::{
         wait_for_exit,
     },
 };
+
+const CREATE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The network addresses of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,14 +67,62 @@ pub struct Node {
     pub address: String,
     /// The address of the operations endpoint.
     pub ops: String,
+    /// The root directory of the node's host, which also contains `data` and the disks.
+    pub dir: PathBuf,
+    /// The configuration file, which exists once the node is enrolled.
     pub config_path: PathBuf,
     pub log_path: PathBuf,
+    /// The directories of the volumes, relative to `dir`. A node without any is a witness.
+    pub disks: Vec<String>,
+    /// The capacity of each volume.
+    pub capacity: String,
+    /// Whether the node is enrolled without the keyring.
+    pub without_keys: bool,
+    /// The other local settings with which the node is enrolled.
+    settings: Table,
     /// Overrides the cluster's binary directory for this node. Upgrade tests use it to mix
     /// releases.
     pub bin_dir: Option<PathBuf>,
     /// Environment variables that the node receives in addition to those of this process.
     pub environment: Vec<(String, String)>,
     child: Option<Child>,
+}
+
+impl Node {
+    /// Returns the directory of the node's certificates and keys.
+    pub fn keys_dir(&self) -> PathBuf {
+        self.config_path.with_extension("")
+    }
+
+    /// Prepares the disks and the settings, and returns the options of the enrollment that name them.
+    pub fn host_options(&self) -> anyhow::Result<Vec<String>> {
+        let path = |name: &str| self.dir.join(name).display().to_string();
+        let mut options = vec![
+            format!("--root={}", self.dir.display()),
+            format!("--name={}", self.name),
+            "--address=127.0.0.1".to_owned(),
+            format!("--settings={}", path("settings.toml")),
+        ];
+        let mut volumes = Vec::new();
+        for disk in &self.disks {
+            fs::create_dir_all(path(disk))?;
+            options.push(format!("--disk={}", path(disk)));
+            volumes.push(toml! {
+                path = (path(disk))
+                capacity = (self.capacity.as_str())
+            });
+        }
+        let mut settings = self.settings.clone();
+        settings.extend(toml! {
+            data_dir = (path("data"))
+            listen = (self.address.as_str())
+            advertise = (self.address.as_str())
+            ops_listen = (self.ops.as_str())
+            volumes = volumes
+        });
+        fs::write(path("settings.toml"), settings.to_string())?;
+        Ok(options)
+    }
 }
 
 /// A set of nodes in one or more sites. Each node runs as a separate process.
@@ -79,8 +133,11 @@ pub struct Cluster {
     pub dir: PathBuf,
     /// All nodes, in the order in which they were added.
     pub nodes: Vec<Node>,
-    /// The volume capacity of nodes that are added later.
-    capacity: String,
+    /// The administration directory of `cluster create`.
+    pub admin_dir: PathBuf,
+    /// The options of `cluster create`. By default, a cluster of any size has the profiles of the
+    /// standard topology and the development policy.
+    pub create_options: &'static str,
     /// The documents that [`Cluster::apply_initial_settings`] applies.
     initial_settings: Vec<String>,
     cleanup_guard: CleanupGuard,
@@ -93,16 +150,6 @@ pub struct ResourceUsage {
     pub cpu_seconds: f64,
     /// The number of bytes written to disk.
     pub written_bytes: u64,
-}
-
-/// Returns the address of the first node of each site, given `(site, address)` pairs. New nodes
-/// join through these addresses.
-fn seed_addresses<'a>(nodes: impl Iterator<Item = (&'a String, &'a String)>) -> Vec<String> {
-    let mut sites = BTreeSet::new();
-    nodes
-        .filter(|(site, _)| sites.insert(*site))
-        .map(|(_, address)| address.clone())
-        .collect()
 }
 
 /// Pairs each node with its addresses. A node that specifies none gets free loopback ports.
@@ -130,7 +177,7 @@ fn assign_addresses(specs: &[NodeSpec]) -> anyhow::Result<Vec<(&NodeSpec, NodeAd
 }
 
 impl Cluster {
-    /// Creates certificates and configuration files for a cluster in `dir`, without starting any
+    /// Creates the keys and the client certificates of a cluster in `dir`, without enrolling any
     /// node. Any existing content of `dir` is deleted.
     pub fn prepare(
         bin_dir: &Path,
@@ -151,8 +198,7 @@ impl Cluster {
         Self::prepare_with_nodes(bin_dir, dir, &positions.map(new_spec).collect::<Vec<_>>())
     }
 
-    /// Like [`Self::prepare`], but with an explicit list of nodes. All nodes join through the first
-    /// node of each site.
+    /// Like [`Self::prepare`], but with an explicit list of nodes.
     pub fn prepare_with_nodes(
         bin_dir: &Path,
         dir: &Path,
@@ -169,7 +215,8 @@ impl Cluster {
             bin_dir: bin_dir.to_path_buf(),
             dir: dir.to_path_buf(),
             nodes: Vec::new(),
-            capacity: "16GiB".to_owned(),
+            admin_dir: dir.join("admin"),
+            create_options: "--sites=2,2,2 --development-policy",
             initial_settings: Vec::new(),
             cleanup_guard: CleanupGuard::for_cluster(dir)?,
         };
@@ -178,23 +225,18 @@ impl Cluster {
                 .args(["security", "pki", "init"])
                 .arg(cluster.pki_dir()),
         )?;
-        // The cluster reports a warning until the recovery shares have been exported.
         let mut export = client_command(bin_dir.join("pacsvault"));
         export
             .args(["security", "key", "export", "--keyring"])
             .arg(cluster.pki_dir().join("keyring.toml"));
-        output(export.arg("--out").arg(dir.join("paper")))?;
+        output(export.arg("--out").arg(dir.join("shares")))?;
         cluster.issue_certificate(&cluster.pki_dir(), "operator", "admin")?;
         cluster.issue_certificate(&cluster.pki_dir(), "gateway", "demo")?;
         cluster.issue_certificate(&cluster.pki_dir(), "backup", "main")?;
-        let specs = assign_addresses(specs)?;
-        let seeds = seed_addresses(
-            specs
-                .iter()
-                .map(|(spec, addresses)| (&spec.site, &addresses.bind)),
-        );
-        for (spec, addresses) in &specs {
-            cluster.create_node(spec, addresses, &seeds)?;
+        // For the TLS listeners of gateways and of other software.
+        cluster.issue_certificate(&cluster.pki_dir(), "node", "server")?;
+        for (spec, addresses) in assign_addresses(specs)? {
+            cluster.describe_node(spec, addresses)?;
         }
         cluster.write_client_config("operator-admin", "admin.toml")?;
         cluster.write_client_config("gateway-demo", "client.toml")?;
@@ -217,47 +259,112 @@ impl Cluster {
         output(command.args(["--host", "127.0.0.1", "--host", "localhost"])).map(drop)
     }
 
-    /// Writes a node's certificate and configuration, and adds the node to `self.nodes` without
-    /// starting it.
-    fn create_node(
-        &mut self,
-        spec: &NodeSpec,
-        addresses: &NodeAddresses,
-        seeds: &[String],
-    ) -> anyhow::Result<()> {
-        let NodeSpec { name, site, .. } = spec;
-        self.issue_certificate(&self.pki_dir(), "node", name)?;
-        let node_dir = self.dir.join(name);
-        fs::create_dir_all(&node_dir)?;
-        let config_path = node_dir.join("node.toml");
-        let source = addresses
-            .source
-            .map(|source| format!("[network]\nsource = \"{source}\"\n\n"))
-            .unwrap_or_default();
-        let volume = format!(
-            "[[volumes]]\npath = \"volume\"\ncapacity = \"{}\"\n",
-            self.capacity
-        );
-        let text = format!(
-            "name = \"{name}\"\nsite = \"{site}\"\ndata_dir = \"data\"\nlisten = \
-             \"{}\"\nadvertise = \"{}\"\nops_listen = \"{}\"\njoin = \
-             {seeds:?}\n\n{source}[tls]\nca = \"../pki/ca.pem\"\ncert = \
-             \"../pki/node-{name}.pem\"\nkey = \"../pki/node-{name}.key\"\n\n{volume}",
-            addresses.bind, addresses.bind, addresses.ops,
-        );
-        fs::write(&config_path, text)?;
+    /// Adds a node to `self.nodes`, with the capacity of the first one.
+    fn describe_node(&mut self, spec: &NodeSpec, addresses: NodeAddresses) -> anyhow::Result<()> {
+        let dir = self.dir.join(&spec.name);
+        fs::create_dir_all(&dir)?;
+        let capacity = self.nodes.first().map_or("16GiB", |node| &node.capacity);
         self.nodes.push(Node {
-            log_path: node_dir.join("node.log"),
-            name: name.clone(),
-            site: site.clone(),
-            address: addresses.bind.clone(),
-            ops: addresses.ops.clone(),
-            config_path,
+            name: spec.name.clone(),
+            site: spec.site.clone(),
+            address: addresses.bind,
+            ops: addresses.ops,
+            config_path: dir.join("etc/pacsvault/node.toml"),
+            log_path: dir.join("node.log"),
+            dir,
+            disks: vec!["volume".to_owned()],
+            capacity: capacity.to_owned(),
+            without_keys: false,
+            settings: addresses.source.map_or_else(Table::new, |source| {
+                toml! { network = {source = (source.to_string())} }
+            }),
             bin_dir: None,
             environment: Vec::new(),
             child: None,
         });
         Ok(())
+    }
+
+    /// Returns the named node.
+    ///
+    /// # Panics
+    /// Panics if there is no such node.
+    pub fn node_mut(&mut self, name: &str) -> &mut Node {
+        let node = self.nodes.iter_mut().find(|node| node.name == name);
+        node.expect("the node belongs to this cluster")
+    }
+
+    /// Enrolls a node with a join token. If there is no cluster yet, creates it on that node instead,
+    /// which also starts the node.
+    pub fn enroll(&mut self, name: &str) -> anyhow::Result<()> {
+        let node = self.node_mut(name);
+        let options = node.host_options()?;
+        let role = if node.disks.is_empty() {
+            "witness"
+        } else {
+            "node"
+        };
+        let mut holder = vec![format!("{role}@{}", node.site)];
+        holder.extend(node.without_keys.then(|| "--without-keys".to_owned()));
+        if self.admin_dir.join("config.toml").exists() {
+            let mut command = self.enrolled_admin();
+            let issued = output(
+                command
+                    .args(["cluster", "host", "token", "--json"])
+                    .args(holder),
+            )?;
+            let issued: Value = serde_json::from_str(&issued)?;
+            let token = issued["token"].as_str().context("no token")?;
+            let mut command = client_command(self.bin_dir.join("pacsvault"));
+            output(
+                command
+                    .args(["cluster", "host", "join", token])
+                    .args(options),
+            )?;
+        } else {
+            self.create(name, options)?;
+        }
+        let keys_dir = self.node_mut(name).keys_dir();
+        for extension in ["pem", "key"] {
+            let copy = self.pki_dir().join(format!("node-{name}.{extension}"));
+            fs::copy(keys_dir.join("host").with_extension(extension), copy)?;
+        }
+        Ok(())
+    }
+
+    fn create(&mut self, name: &str, host_options: Vec<String>) -> anyhow::Result<()> {
+        if !self.admin_dir.exists() {
+            fs::create_dir(&self.admin_dir)?;
+            let mut copy = Command::new("cp");
+            output(
+                copy.current_dir(&self.dir)
+                    .args(["-a", "pki", "shares"])
+                    .arg(&self.admin_dir),
+            )?;
+        }
+        let node = self.node_mut(name);
+        let (site, config_path) = (node.site.clone(), node.config_path.clone());
+        let mut command = client_command(self.bin_dir.join("pacsvault"));
+        command.args(["cluster", "create", "--site", &site, "--out"]);
+        command.arg(&self.admin_dir).args(host_options);
+        command.args(self.create_options.split(' '));
+        let creation = thread::spawn(move || output(&mut command));
+        let is_configured = || Ok(config_path.exists() || creation.is_finished());
+        self.wait_until(
+            CREATE_TIMEOUT,
+            "the first node's configuration",
+            is_configured,
+        )?;
+        if config_path.exists() {
+            self.spawn(|node| node.name == name)?;
+        }
+        self.wait_until(CREATE_TIMEOUT, "`cluster create`", || {
+            Ok(creation.is_finished())
+        })?;
+        creation
+            .join()
+            .expect("the thread does not panic")
+            .map(drop)
     }
 
     /// Returns the name for the next node of `site`. Stopped and wiped nodes keep their numbers.
@@ -268,7 +375,7 @@ impl Cluster {
         )
     }
 
-    /// Configures a new node in `site` and returns its name. The node joins the cluster when it is
+    /// Describes a new node in `site` and returns its name. The node joins the cluster when it is
     /// started.
     pub fn add_node(&mut self, site: &str) -> anyhow::Result<String> {
         let spec = NodeSpec {
@@ -276,98 +383,57 @@ impl Cluster {
             site: site.to_owned(),
             addresses: None,
         };
-        let seeds = seed_addresses(self.nodes.iter().map(|node| (&node.site, &node.address)));
         for (spec, addresses) in assign_addresses(std::slice::from_ref(&spec))? {
-            self.create_node(spec, &addresses, &seeds)?;
+            self.describe_node(spec, addresses)?;
         }
         Ok(spec.name)
     }
 
-    /// Appends `text` (TOML tables) to the configuration of every node.
+    /// Adds the settings in `text` to the configuration of every node.
     pub fn append_config(&mut self, text: &str) -> anyhow::Result<()> {
-        for node in &self.nodes {
-            let contents = fs::read_to_string(&node.config_path)?;
-            fs::write(&node.config_path, format!("{contents}\n{text}"))?;
+        let added: Table = text.parse()?;
+        for node in &mut self.nodes {
+            node.settings.extend(added.clone());
+            if node.config_path.exists() {
+                let mut config: Table = fs::read_to_string(&node.config_path)?.parse()?;
+                config.extend(added.clone());
+                fs::write(&node.config_path, config.to_string())?;
+            }
         }
         Ok(())
     }
 
-    /// Sets the recovery window of every node. Call this once, before the nodes start.
+    /// Sets the recovery window of every node.
     pub fn set_recovery_window(&mut self, window: &str) -> anyhow::Result<()> {
-        for node in &self.nodes {
-            let contents = fs::read_to_string(&node.config_path)?;
-            let setting = format!("recovery_window = \"{window}\"");
-            fs::write(&node.config_path, format!("{setting}\n{contents}"))?;
-        }
-        Ok(())
+        self.append_config(&format!("recovery_window = \"{window}\""))
     }
 
     /// Sets the capacity of every volume. Call this before the nodes first start.
-    pub fn set_volume_capacity(&mut self, capacity: &str) -> anyhow::Result<()> {
-        for node in &self.nodes {
-            let contents = fs::read_to_string(&node.config_path)?;
-            let quoted = |capacity: &str| format!("capacity = \"{capacity}\"");
-            fs::write(
-                &node.config_path,
-                contents.replace(&quoted(&self.capacity), &quoted(capacity)),
-            )?;
+    pub fn set_volume_capacity(&mut self, capacity: &str) {
+        for node in &mut self.nodes {
+            capacity.clone_into(&mut node.capacity);
         }
-        capacity.clone_into(&mut self.capacity);
-        Ok(())
     }
 
-    /// Deletes a stopped node's catalog and volumes and gives it a new certificate, as if its
-    /// machine had been replaced. The configuration and the log file are kept.
-    pub fn wipe(&self, name: &str) -> anyhow::Result<()> {
-        let node = self
-            .nodes
-            .iter()
-            .find(|node| node.name == name)
-            .context("no such node")?;
+    /// Deletes all files of a stopped node except its log, as if its machine had been replaced.
+    pub fn wipe(&mut self, name: &str) -> anyhow::Result<()> {
+        let node = self.node_mut(name);
         if node.child.is_some() {
             bail!("node {name} is still running");
         }
-        let node_dir = node
-            .config_path
-            .parent()
-            .context("the configuration path has no parent directory")?;
-        for entry in fs::read_dir(node_dir)? {
+        for entry in fs::read_dir(&node.dir)? {
             let path = entry?.path();
             if path.is_dir() {
                 fs::remove_dir_all(&path)?;
             }
         }
-        for extension in ["pem", "key"] {
-            fs::remove_file(self.pki_dir().join(format!("node-{name}.{extension}")))?;
-        }
-        self.issue_certificate(&self.pki_dir(), "node", name)?;
-        Ok(())
-    }
-
-    /// Moves a stopped node to a new port. Only that node's configuration file is updated.
-    pub fn change_port(&mut self, name: &str) -> anyhow::Result<()> {
-        let port = free_ports(1)?[0];
-        let node = self
-            .nodes
-            .iter_mut()
-            .find(|node| node.name == name)
-            .context("no such node")?;
-        if node.child.is_some() {
-            bail!("node {name} is still running");
-        }
-        let address = format!("127.0.0.1:{port}");
-        fs::write(
-            &node.config_path,
-            fs::read_to_string(&node.config_path)?.replace(&node.address, &address),
-        )?;
-        node.address = address;
         Ok(())
     }
 
     /// Returns the endpoints for clients. As in production, these are one node of each site. A
     /// cluster with fewer than three sites lists all its nodes.
     pub fn seeds(&self) -> Vec<String> {
-        let mut sites = std::collections::BTreeSet::new();
+        let mut sites = BTreeSet::new();
         let mut seeds: Vec<&Node> = self
             .nodes
             .iter()
@@ -398,19 +464,35 @@ impl Cluster {
         self.cli("admin.toml")
     }
 
+    /// Like [`Self::admin`], but with the files of `cluster create`, which include no keyring.
+    pub fn enrolled_admin(&self) -> Command {
+        self.cli(self.admin_dir.join("config.toml"))
+    }
+
     /// Returns a `pacsvault` command that uses the backup certificate.
     pub fn backup(&self) -> Command {
         self.cli("backup.toml")
     }
 
-    fn cli(&self, config: &str) -> Command {
+    fn cli(&self, config: impl AsRef<Path>) -> Command {
         let mut command = client_command(self.bin_dir.join("pacsvault"));
         command.env("PACSVAULT_CONFIG", self.dir.join(config));
         command
     }
 
-    /// Starts every node that matches `filter` and is not already running.
+    /// Starts every node that matches `filter` and is not already running. New and wiped nodes are
+    /// enrolled first.
     pub fn start(&mut self, filter: impl Fn(&Node) -> bool) -> anyhow::Result<()> {
+        for index in 0..self.nodes.len() {
+            let node = &self.nodes[index];
+            if filter(node) && !node.config_path.exists() {
+                self.enroll(&node.name.clone())?;
+            }
+        }
+        self.spawn(filter)
+    }
+
+    fn spawn(&mut self, filter: impl Fn(&Node) -> bool) -> anyhow::Result<()> {
         let bin_dir = self.bin_dir.clone();
         for node in self
             .nodes
@@ -510,17 +592,8 @@ impl Cluster {
         Ok(exited)
     }
 
-    /// Initializes the cluster on the first node with the development policy, and then waits as
-    /// [`Self::wait_until_ready`] does.
+    /// Waits as [`Self::wait_until_ready`] does, and applies the initial settings.
     pub fn initialize(&self) -> anyhow::Result<()> {
-        let first = &self.nodes[0].address;
-        // Every test cluster uses the profiles of the standard topology, regardless of its size.
-        let init = ["cluster", "init", "--sites=2,2,2", "--development-policy"];
-        self.wait_until(
-            Duration::from_secs(60),
-            "the first node to initialize the cluster",
-            || Ok(output(self.admin().args(["--endpoints", first]).args(init)).is_ok()),
-        )?;
         self.wait_until_ready()?;
         self.apply_initial_settings()
     }

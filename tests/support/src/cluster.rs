@@ -21,11 +21,9 @@ use pacsvault_harness::{Cluster, Node, NodeSpec, http_get};
 use pacsvault_keys::file::KEYRING_FILE;
 use pacsvault_model::{
     ids::{LogIndex, NodeName},
-    layout::{NodeState, Profile},
+    layout::NodeState,
 };
-use pacsvault_ports::peer::{
-    ErrorCode, InitCluster, NodeStatus, Peer, Reply, Request, RequestError, Target,
-};
+use pacsvault_ports::peer::{NodeStatus, Peer, Reply, Request, RequestError, Target};
 use pacsvault_runtime::{files::FileLock, wall_now};
 use pacsvault_security::{Credentials, credentials::CredentialPaths};
 use pacsvault_transport::TonicPeer;
@@ -120,8 +118,7 @@ pub fn load_credentials(pki: &Path, stem: &str) -> anyhow::Result<Arc<Credential
 }
 
 impl TestCluster {
-    /// Creates the certificates and configuration files of a cluster under `tmp_dir`, without
-    /// starting any node.
+    /// Creates the keys of a cluster under `tmp_dir`, without enrolling any node.
     pub fn prepare(
         tmp_dir: &str,
         site_count: usize,
@@ -178,31 +175,8 @@ impl TestCluster {
         Ok(cluster)
     }
 
-    /// Initializes the cluster on its first node and waits until all nodes have joined.
+    /// Waits until all nodes have joined, and applies the initial settings.
     pub fn initialize(&self) -> anyhow::Result<()> {
-        self.initialize_with_profiles(&[])
-    }
-
-    /// Like [`Self::initialize`], but with `profiles` instead of the built-in profiles.
-    pub fn initialize_with_profiles(&self, profiles: &[Profile]) -> anyhow::Result<()> {
-        let first = self.processes.nodes[0].name.clone();
-        self.wait_until(
-            WAIT_TIMEOUT,
-            "the first node to initialize the cluster",
-            || match self.call_node(
-                &first,
-                Request::InitCluster(InitCluster {
-                    profiles: profiles.to_vec(),
-                    client_time: None,
-                    development_policy: true,
-                }),
-                Duration::from_secs(10),
-            ) {
-                Ok(_) => Ok(true),
-                Err(error) if error.code == ErrorCode::AlreadyMember => Ok(true),
-                Err(error) => Err(error.into()),
-            },
-        )?;
         self.wait_until_ready(WAIT_TIMEOUT)?;
         self.processes.apply_initial_settings()?;
         // The new voters are already listed in the joint configuration, which still needs the first
@@ -391,6 +365,19 @@ impl TestCluster {
             via_node: false,
             source_address: None,
         })
+    }
+
+    /// Restarts all nodes with a copy of `keyring`, a file in the cluster's directory.
+    pub fn restart_with_keyring(&mut self, keyring: &str) -> anyhow::Result<()> {
+        self.processes.kill(|_| true)?;
+        for node in &self.processes.nodes {
+            fs::copy(
+                self.processes.dir.join(keyring),
+                node.keys_dir().join(KEYRING_FILE),
+            )?;
+        }
+        self.processes.start(|_| true)?;
+        self.wait_until_ready(WAIT_TIMEOUT)
     }
 
     /// Returns the CA certificate in PEM format.

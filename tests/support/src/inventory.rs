@@ -94,11 +94,7 @@ impl Inventory {
                 "node {} is still running",
                 node.name
             );
-            let node_dir = node
-                .config_path
-                .parent()
-                .context("the configuration path has no parent directory")?;
-            for path in volume_paths(node_dir)? {
+            for path in volume_paths(&node.dir)? {
                 let location = ShardLocation {
                     site: node.site.clone(),
                     node: node.name.clone(),

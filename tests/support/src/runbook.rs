@@ -15,16 +15,21 @@ use anyhow::{Context, bail, ensure};
 use crate::{cluster::TestCluster, scenario::FAST_HEALING_CONFIG, settings::WAIT_TIMEOUT};
 
 /// Replaces `ssh`. It runs the command locally, with the standard installation paths mapped to the
-/// node's directory.
+/// node's directory. A host that joins uses the test's addresses, and is then started.
 const SSH: &str = r#"#!/bin/sh
 export NODE=$1; shift
-exec sh -c "$(printf %s "$*" | sed "s|/srv/pacsvault|$TEST_CLUSTER_DIR/$NODE|g; s|/etc/pacsvault|$TEST_CLUSTER_DIR/$NODE|g; s|/var/lib/pacsvault|$TEST_CLUSTER_DIR/$NODE/data|g")"
+root=$TEST_CLUSTER_DIR/$NODE
+case "$*" in *"host join"*)
+  mkdir -p "$root/disk-1"
+  set -- "$@" --root "$root" --address 127.0.0.1 --settings "$root/settings.toml" '&& systemctl start'
+esac
+exec sh -c "$(printf %s "$*" | sed "s|/srv/pacsvault|$root|g; s|/etc/pacsvault|$root&|g; s|/var/lib/pacsvault|$root/data|g")"
 "#;
 /// Replaces `scp`. It copies the files locally, with `/etc/pacsvault` mapped to the node's
 /// directory.
 const SCP: &str = r#"#!/bin/sh
 for last; do :; done
-to=$(printf %s "${last#*:}" | sed "s|/etc/pacsvault|$TEST_CLUSTER_DIR/${last%%:*}|")
+to=$(printf %s "${last#*:}" | sed "s|/etc/pacsvault|$TEST_CLUSTER_DIR/${last%%:*}&|")
 while [ $# -gt 1 ]; do cp "$1" "$to" || exit; shift; done
 "#;
 /// Replaces `runuser -u USER --`. It runs the command as the current user.
@@ -57,8 +62,7 @@ pub fn shell_blocks(page: &str) -> anyhow::Result<Vec<String>> {
     Ok(blocks)
 }
 
-/// Installs the replacement scripts and starts a prepared cluster. Each node gets its own copy of
-/// its certificates and the keyring, as it would on a separate machine.
+/// Installs the replacement scripts and starts a prepared cluster.
 pub fn start_with_simulated_hosts(mut cluster: TestCluster) -> anyhow::Result<TestCluster> {
     cluster.processes.add_settings(FAST_HEALING_CONFIG);
     let cluster_dir = cluster.processes.dir.clone();
@@ -74,19 +78,8 @@ pub fn start_with_simulated_hosts(mut cluster: TestCluster) -> anyhow::Result<Te
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
     }
     fs::create_dir(cluster_dir.join("systemctl-requests"))?;
-    for node in &cluster.processes.nodes {
-        let node_dir = cluster_dir.join(&node.name);
-        let node_files = ["pem", "key"].map(|extension| format!("node-{}.{extension}", node.name));
-        for file in ["ca.pem".to_owned(), "keyring.toml".to_owned()]
-            .into_iter()
-            .chain(node_files)
-        {
-            fs::copy(cluster_dir.join("pki").join(&file), node_dir.join(&file))?;
-        }
-        let text = fs::read_to_string(&node.config_path)?
-            .replace("../pki/", "")
-            .replace("\"volume\"", "\"disk-1\"");
-        fs::write(&node.config_path, text)?;
+    for node in &mut cluster.processes.nodes {
+        node.disks.fill("disk-1".to_owned());
     }
     cluster.processes.start(|_| true)?;
     cluster.initialize()?;

@@ -85,7 +85,7 @@ impl Scenario {
         if !node_config.is_empty() {
             // With the default capacity, the test data would be too small to affect the utilization
             // of a volume.
-            cluster.processes.set_volume_capacity("512MiB")?;
+            cluster.processes.set_volume_capacity("512MiB");
         }
         cluster.processes.start(|_| true)?;
         cluster.initialize()?;

@@ -34,7 +34,7 @@ struct Fixture<'a> {
 /// repository is not yet initialized.
 fn with_fixture(test: impl FnOnce(&mut Fixture) -> Result<()>) -> Result<()> {
     let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
-    cluster.processes.set_volume_capacity("2GiB")?;
+    cluster.processes.set_volume_capacity("2GiB");
     cluster.processes.start(|_| true)?;
     cluster.processes.initialize()?;
     cluster.run(|cluster| {

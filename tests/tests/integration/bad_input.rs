@@ -477,14 +477,15 @@ fn node_with_foreign_certificate_cannot_join() -> anyhow::Result<()> {
             .issue_certificate(&other_pki, "node", "z1")?;
         let node_dir = cluster.processes.dir.join("z1");
         std::fs::create_dir_all(&node_dir)?;
-        let text = std::fs::read_to_string(&cluster.processes.nodes[0].config_path)?;
+        let text = std::fs::read_to_string(&cluster.processes.nodes[1].config_path)?;
         let free_address = format!("127.0.0.1:{}", pacsvault_harness::free_ports(1)?[0]);
         let text = text
-            .replace("\"a1\"", "\"z1\"")
-            .replace("../pki/node-a1", "../other/node-z1")
-            .replace("../pki", "../other");
+            .replace("\"b1\"", "\"z1\"")
+            .replace("/b1/", "/z1/")
+            .replace("node/host.", "../other/node-z1.")
+            .replace("node/ca.", "../other/ca.");
         let text = text.replace(
-            &format!("listen = \"{}\"", cluster.processes.nodes[0].address),
+            &format!("listen = \"{}\"", cluster.processes.nodes[1].address),
             &format!("listen = \"{free_address}\""),
         );
         let text: String = text
@@ -705,7 +706,8 @@ fn writer_outside_the_write_window_adopts_cluster_time() -> anyhow::Result<()> {
 #[test]
 fn node_clock_skew_loses_no_data() -> anyhow::Result<()> {
     let library = libfaketime()?.display().to_string();
-    let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
+    let mut cluster = TestCluster::start(TMP, 3, 1)?;
+    cluster.processes.kill(|_| true)?;
     for (node, offset) in cluster.processes.nodes.iter_mut().zip(["+5h", "-5h", "+0"]) {
         let variables = [
             ("LD_PRELOAD", library.as_str()),

@@ -158,25 +158,6 @@ fn plant_canaries(study: &Path) -> anyhow::Result<Canaries> {
     Ok(Canaries(canaries))
 }
 
-/// Points each node to a copy of the CA certificate in a directory that has no keyring.
-fn withhold_keyring(cluster: &TestCluster) -> anyhow::Result<()> {
-    for node in &cluster.processes.nodes {
-        let node_dir = node
-            .config_path
-            .parent()
-            .context("the configuration path has no parent directory")?;
-        fs::copy(
-            cluster.processes.pki_dir().join("ca.pem"),
-            node_dir.join("ca.pem"),
-        )?;
-        fs::write(
-            &node.config_path,
-            fs::read_to_string(&node.config_path)?.replace("../pki/ca.pem", "ca.pem"),
-        )?;
-    }
-    Ok(())
-}
-
 /// Runs a command in the cluster directory. Arguments are separated by spaces; a no-break space
 /// stands for a space within an argument.
 fn run(cluster: &TestCluster, mut command: Command, text: &str) -> anyhow::Result<String> {
@@ -192,10 +173,15 @@ fn nodes_without_keyring_never_see_plaintext() -> anyhow::Result<()> {
     let mut cluster = TestCluster::prepare(TMP, 3, 2)?;
     cluster.processes.add_settings(FAST_HEALING_CONFIG);
     // Small volumes have small segments, which are searched including their unused space.
-    cluster.processes.set_volume_capacity("512MiB")?;
-    withhold_keyring(&cluster)?;
+    cluster.processes.set_volume_capacity("512MiB");
     cluster.processes.start(|_| true)?;
     cluster.initialize()?;
+    cluster.processes.kill(|_| true)?;
+    for node in &cluster.processes.nodes {
+        fs::remove_file(node.keys_dir().join("keyring.toml"))?;
+    }
+    cluster.processes.start(|_| true)?;
+    cluster.wait_until_ready(WAIT_TIMEOUT)?;
     cluster.run(|cluster| {
         let dir = cluster.processes.dir.clone();
         let study = dir.join("study");
@@ -234,7 +220,7 @@ fn nodes_without_keyring_never_see_plaintext() -> anyhow::Result<()> {
         // If neither the client nor the nodes have the keyring, the error must say so. This client
         // must not have the keyring. With the keyring, it would decrypt the document name, which is
         // a canary, and send it to the node.
-        let get = format!("study get {uid} --out none --ca a1/ca.pem");
+        let get = format!("study get {uid} --out none --ca admin/pki/ca.pem");
         let error = run(cluster, cluster.processes.admin(), &get)
             .expect_err("the study cannot be decrypted without keys");
         ensure_contains(
@@ -293,8 +279,7 @@ fn nodes_without_keyring_never_see_plaintext() -> anyhow::Result<()> {
                 "the metrics of {} contain a canary",
                 node.name
             );
-            file_count += canaries
-                .scan_directory(node.config_path.parent().context("no parent directory")?)?;
+            file_count += canaries.scan_directory(&node.dir)?;
         }
         ensure!(
             canaries.scan_directory(&study).is_err(),

@@ -40,7 +40,7 @@ impl Fixture {
             TestCluster::prepare(env!("CARGO_TARGET_TMPDIR"), site_count, nodes_per_site)?;
         // Small volumes have small segments, which matters because the corruption test reads entire
         // segments.
-        cluster.processes.set_volume_capacity("2GiB")?;
+        cluster.processes.set_volume_capacity("2GiB");
         cluster.processes.start(|_| true)?;
         cluster.processes.initialize()?;
         Ok(Self {
@@ -966,12 +966,8 @@ fn errors_explain_their_cause() -> anyhow::Result<()> {
         let (_, stderr) = fixture.expect_failure(processes.client(), arguments)?;
         ensure_contains(&stderr, expected).with_context(|| format!("{arguments:?}"))?;
     }
-    // A gateway may not initialize a cluster, and a cluster cannot be initialized twice.
-    let first = processes.nodes[0].address.as_str();
-    let (_, stderr) = fixture.expect_failure(
-        processes.client(),
-        &["--endpoints", first, "cluster", "init", "--sites=2,2,2"],
-    )?;
+    let (_, stderr) =
+        fixture.expect_failure(processes.client(), &["cluster", "transfer-leader", "a1"])?;
     ensure_contains(
         &stderr,
         &[
@@ -979,14 +975,6 @@ fn errors_explain_their_cause() -> anyhow::Result<()> {
             "the role operator",
             "pacsvault cluster host token",
         ],
-    )?;
-    let (_, stderr) = fixture.expect_failure(
-        processes.admin(),
-        &["--endpoints", first, "cluster", "init", "--sites=2,2,2"],
-    )?;
-    ensure_contains(
-        &stderr,
-        &["already belongs to a cluster", "pacsvault status"],
     )?;
     // If a node is down, `status` names it and exits with an error.
     let mut fixture = fixture;

@@ -35,7 +35,7 @@ fn dicom_services_stay_correct_after_site_loss_and_gateway_crash() -> anyhow::Re
     TestCluster::start(TMP, 3, 2)?.run(|cluster| {
         let peer_port = reserve_port()?;
         let tls_port = reserve_port()?;
-        let certificate = "cert = \"../pki/node-a1.pem\"\nkey = \"../pki/node-a1.key\"";
+        let certificate = "cert = \"../pki/node-server.pem\"\nkey = \"../pki/node-server.key\"";
         let host_config = format!(
             "listen_tls = '127.0.0.1:{tls_port}'\n[web.tls]\n{certificate}\n\
              [dicom.tls]\n{certificate}\nclient_ca = '../pki/ca.pem'"

@@ -49,8 +49,8 @@ fn run_cases(cluster: &Cluster, cases: &[&str]) -> anyhow::Result<Gateway> {
         [hl7]
         listen = "127.0.0.1:{hl7_port}"
         listen_tls = "127.0.0.1:{hl7_tls_port}"
-        tls.cert = "../pki/node-a1.pem"
-        tls.key = "../pki/node-a1.key"
+        tls.cert = "../pki/node-server.pem"
+        tls.key = "../pki/node-server.key"
         tls.client_ca = "../pki/ca.pem"
         "#
     );

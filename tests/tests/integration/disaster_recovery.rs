@@ -5,7 +5,7 @@
 //! `tools/disaster_recovery.sh` stores the test data and compares it after the restore.
 //! `disaster_recovery_buckets.rs` does the same for S3 buckets.
 
-use std::{fs, time::Instant};
+use std::{fs, sync::Arc, time::Instant};
 
 use pacsvault_coordinator::PutHeader;
 use pacsvault_dicom::tags;
@@ -13,9 +13,12 @@ use pacsvault_model::{
     catalog::command::Attribute, documents::ISSUER_IS_ASSIGNED, ids::ObjectKey, study_view,
 };
 use pacsvault_testkit::{
-    MANUAL_PACKING_CONFIG, Operator, TestCluster, WAIT_TIMEOUT, is_full_run,
+    MANUAL_PACKING_CONFIG, Operator, TestCluster, WAIT_TIMEOUT,
+    cluster::load_credentials,
+    is_full_run,
     runbook::{run_script, runbook_blocks, start_with_simulated_hosts},
 };
+use pacsvault_transport::TonicPeer;
 
 use crate::disaster_recovery_buckets as buckets;
 
@@ -27,6 +30,9 @@ const TOOLS: &str = concat!(
 );
 /// A node of the old cluster that keeps its disks. It must not be able to join the new cluster.
 const SURVIVOR: &str = "a2";
+/// The variables that the first step of the runbook sets.
+const REPOSITORY: &str =
+    "export RESTIC_REPOSITORY=$(cat pki/repository) RESTIC_PASSWORD_FILE=pki/repository-password";
 const NODES: [&str; 3] = ["a1", "b1", "c1"];
 
 fn run_step(cluster: &mut TestCluster, name: &str) -> anyhow::Result<()> {
@@ -70,6 +76,30 @@ fn destroy(cluster: &mut TestCluster) -> anyhow::Result<()> {
     run_step(cluster, "destroy_local_state")
 }
 
+/// Performs the first two steps of the runbook, with the cluster's directory as the working directory.
+fn create_empty_cluster(cluster: &mut TestCluster, restore_keys: &str) -> anyhow::Result<()> {
+    run_script(cluster, "restore-keys", restore_keys, &[])?;
+    let processes = &mut cluster.processes;
+    processes.admin_dir = processes.dir.clone();
+    processes.create_options = "--sites=1,1,1";
+    processes.start(|node| node.name != SURVIVOR)?;
+    cluster.peer = Arc::new(TonicPeer::new(load_credentials(
+        &processes.pki_dir(),
+        "operator-admin",
+    )?));
+    cluster.wait_until(WAIT_TIMEOUT, "the nodes to join", || {
+        Ok(cluster.node_status("a1")?.voters.len() == NODES.len())
+    })?;
+    // A recovery restores the configuration last, so the new cluster would pack until then.
+    cluster.processes.configure(MANUAL_PACKING_CONFIG)?;
+    run_script(
+        cluster,
+        "health",
+        "pacsvault health --wait --timeout 2m",
+        &[],
+    )
+}
+
 #[test]
 fn runbook_restores_destroyed_cluster_from_backup() -> anyhow::Result<()> {
     let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
@@ -78,33 +108,12 @@ fn runbook_restores_destroyed_cluster_from_backup() -> anyhow::Result<()> {
     cluster.processes.add_settings(MANUAL_PACKING_CONFIG);
     start_with_simulated_hosts(cluster)?.run(|cluster| {
         let runbook = runbook_blocks("disaster-recovery")?;
-        let [
-            create_bundle,
-            restore_keys,
-            start_nodes,
-            initialize,
-            show_plan,
-            recover,
-        ] = &runbook[..]
-        else {
+        let [create_bundle, restore_keys, show_plan, recover] = &runbook[..] else {
             anyhow::bail!(
-                "expected 6 sh blocks in disaster-recovery.md, found {}",
+                "expected 4 sh blocks in disaster-recovery.md, found {}",
                 runbook.len()
             );
         };
-        // A recovery restores the configuration last, so the new cluster would pack until then.
-        let disable_packing =
-            format!("pacsvault cluster config apply <(echo '{MANUAL_PACKING_CONFIG}')");
-        let create_cluster =
-            format!("{restore_keys}\n{start_nodes}\n{initialize}\n{disable_packing}");
-        let endpoints = NODES
-            .map(|node| format!("{:?}", cluster.node(node).address))
-            .join(", ");
-        let variables = [
-            ("NODES", NODES.join(" ")),
-            ("SITES", "1,1,1".to_owned()),
-            ("ENDPOINTS", endpoints),
-        ];
         run_step(cluster, "populate")?;
         store_with_assigned_issuer(cluster)?;
         run_step(cluster, "change_identities")?;
@@ -120,12 +129,9 @@ fn runbook_restores_destroyed_cluster_from_backup() -> anyhow::Result<()> {
         destroy(cluster)?;
 
         let started_at = Instant::now();
-        run_script(
-            cluster,
-            "runbook",
-            &format!("{create_cluster}\n{show_plan}\n{recover}"),
-            &variables,
-        )?;
+        create_empty_cluster(cluster, restore_keys)?;
+        let script = format!("{REPOSITORY}\n{show_plan}\n{recover}");
+        run_script(cluster, "runbook", &script, &[])?;
         let elapsed = started_at.elapsed();
         let size = fs::read_to_string(cluster.processes.dir.join("outside/size"))?;
         println!(
@@ -152,7 +158,7 @@ fn runbook_restores_destroyed_cluster_from_backup() -> anyhow::Result<()> {
         );
 
         destroy(cluster)?;
-        run_script(cluster, "recreate-cluster", &create_cluster, &variables)?;
+        create_empty_cluster(cluster, restore_keys)?;
         run_step(cluster, "recover_from_damaged_directory")?;
         run_step(cluster, "compare")?;
         buckets::verify_restored(cluster, &before)?;

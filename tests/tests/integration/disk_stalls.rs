@@ -1,9 +1,6 @@
 //! Freezes the file systems of running nodes. These tests require root.
 
-use std::{
-    fs,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use pacsvault_model::{
@@ -94,12 +91,11 @@ fn frozen_disks_are_out_of_service_until_thawed() -> anyhow::Result<()> {
     let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
     let data_disk = FreezableDisk::mount(&cluster.processes.dir.join("a1/data"))?;
     let volume_disk = FreezableDisk::mount(&cluster.processes.dir.join("c1/disk-2"))?;
-    let config_path = &cluster.node("c1").config_path;
-    let config = fs::read_to_string(config_path)?;
-    fs::write(
-        config_path,
-        format!("{config}\n[[volumes]]\npath = \"disk-2\"\n"),
-    )?;
+    cluster
+        .processes
+        .node_mut("c1")
+        .disks
+        .push("disk-2".to_owned());
     cluster.processes.start(|_| true)?;
     cluster.initialize()?;
     Scenario::new(cluster)?.run(move |scenario| {

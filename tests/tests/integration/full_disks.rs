@@ -3,14 +3,12 @@
 //! A node whose Raft log disk is full exits, so it also needs a restart.
 
 use std::{
-    fs,
-    path::Path,
-    thread,
+    fs, thread,
     time::{Duration, Instant},
 };
 
 use anyhow::Context;
-use pacsvault_model::layout::{VolumeState, plan};
+use pacsvault_model::layout::VolumeState;
 use pacsvault_testkit::{
     LoadConfig, Scenario, TestCluster, WAIT_TIMEOUT, assertions::ensure_contains, disk::SmallDisk,
 };
@@ -25,12 +23,7 @@ fn mount_small_disk(
     subdir: &str,
     size_mib: u32,
 ) -> anyhow::Result<()> {
-    let mount_point = cluster
-        .node(name)
-        .config_path
-        .parent()
-        .unwrap_or(Path::new("/"))
-        .join(subdir);
+    let mount_point = cluster.node(name).dir.join(subdir);
     cluster
         .disks
         .push(SmallDisk::mount(&mount_point, size_mib)?);
@@ -165,12 +158,12 @@ fn full_log_disks_on_all_nodes_lose_no_acknowledged_write() -> anyhow::Result<()
     for name in ["a1", "b1", "c1"] {
         mount_small_disk(&mut cluster, name, "data", 192)?;
     }
-    cluster.processes.start(|_| true)?;
     // One log can fill up before the others. The other two fill up only if writes continue after
     // that node exits. The default profiles for this topology accept writes with one node down, but
-    // the 4+2 profile of `initialize` does not.
-    let sites = [("a".parse()?, 1), ("b".parse()?, 1), ("c".parse()?, 1)];
-    cluster.initialize_with_profiles(&plan::defaults_for(&plan::Topology::with_nodes(sites)))?;
+    // the 4+2 profile of the standard topology does not.
+    cluster.processes.create_options = "--sites=1,1,1 --development-policy";
+    cluster.processes.start(|_| true)?;
+    cluster.initialize()?;
     Scenario::new(cluster)?.run(|scenario| {
         start_metadata_heavy_load(scenario)?;
         scenario

@@ -119,12 +119,6 @@ fn wait_for_finding(cluster: &TestCluster, check: &str, text: &str) -> anyhow::R
     .map(drop)
 }
 
-fn restart_nodes(cluster: &mut TestCluster) -> anyhow::Result<()> {
-    cluster.processes.kill(|_| true)?;
-    cluster.processes.start(|_| true)?;
-    cluster.wait_until_ready(WAIT_TIMEOUT)
-}
-
 /// One gateway misses a key rotation. Later, the nodes lose the new generation.
 #[test]
 fn outdated_keyring_never_causes_a_silently_wrong_result() -> anyhow::Result<()> {
@@ -153,7 +147,6 @@ fn outdated_keyring_never_causes_a_silently_wrong_result() -> anyhow::Result<()>
             admin(cluster, &format!("{retire} --force")).map(|_| true)
         })?;
 
-        // The keyring of the nodes still has generation 1, so only the catalog can reject it.
         let put = "object put pki/ca.pem --study 1.9 --name late --keyring";
         let put_with = |keyring| {
             run(
@@ -182,7 +175,7 @@ fn outdated_keyring_never_causes_a_silently_wrong_result() -> anyhow::Result<()>
 
         gateway.process.kill()?;
         fs::copy(dir.join("old.toml"), dir.join("pki/keyring.toml"))?;
-        restart_nodes(cluster)?;
+        cluster.restart_with_keyring("old.toml")?;
         ensure_fails(
             admin(cluster, "find PatientID=P1"),
             &["key generation 2 is required"],
@@ -271,7 +264,7 @@ fn gateway_that_cannot_work_is_reported() -> anyhow::Result<()> {
         gateway.check_requests(ALL_REQUESTS, "none")?;
 
         gateway.process.kill()?;
-        restart_nodes(cluster)?;
+        cluster.restart_with_keyring("pki/keyring.toml")?;
         wait_for_check(cluster, "gateways", "critical")?;
         ensure_contains(&admin(cluster, "gateway list")?, &[NAME])?;
         admin(cluster, &format!("gateway forget {NAME}"))?;

@@ -72,20 +72,15 @@ fn wiped_volume_is_rebuilt() -> anyhow::Result<()> {
             .cluster
             .processes
             .stop(WAIT_TIMEOUT, |node| node.name == follower)?;
-        let node_dir = scenario
-            .cluster
-            .node(&follower)
-            .config_path
-            .parent()
-            .context("no parent directory")?
-            .to_path_buf();
+        let node_dir = scenario.cluster.node(&follower).dir.clone();
         fs::remove_dir_all(node_dir.join("volume"))?;
         let mut forget =
             std::process::Command::new(scenario.cluster.processes.bin_dir.join("pacsvault-node"));
         forget
             .arg("--config")
             .arg(&scenario.cluster.node(&follower).config_path)
-            .args(["--forget-volume", "volume"]);
+            .arg("--forget-volume")
+            .arg(node_dir.join("volume"));
         pacsvault_harness::output(&mut forget)?;
         scenario.cluster.processes.start(|_| true)?;
         scenario
@@ -135,11 +130,7 @@ fn corruption_within_parity_limit_is_repaired() -> anyhow::Result<()> {
             .processes
             .stop(WAIT_TIMEOUT, |node| corrupted_nodes.contains(&node.name))?;
         for (node_name, seed) in corrupted_nodes.iter().zip(0..) {
-            let volume = scenario
-                .cluster
-                .node(node_name)
-                .config_path
-                .with_file_name("volume");
+            let volume = scenario.cluster.node(node_name).dir.join("volume");
             disk::corrupt_volume(&volume, seed, 30)?;
         }
         scenario.cluster.processes.start(|_| true)?;

@@ -21,7 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 /// Starts three sites with one node each. The volumes are small, so their segments are small too.
 fn start_scenario() -> anyhow::Result<Scenario> {
     let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
-    cluster.processes.set_volume_capacity("640MiB")?;
+    cluster.processes.set_volume_capacity("640MiB");
     cluster.processes.start(|_| true)?;
     cluster.initialize()?;
     Scenario::new(cluster)
@@ -178,7 +178,7 @@ fn node_never_writes_to_mount_point_of_detached_disk() -> anyhow::Result<()> {
             .processes
             .nodes
             .iter()
-            .filter_map(|node| Some(node.config_path.parent()?.to_path_buf()))
+            .map(|node| node.dir.clone())
             .collect();
         for node_dir in &node_dirs[..2] {
             disk::detach(&node_dir.join("volume"))?;
@@ -245,11 +245,7 @@ fn node_never_writes_to_mount_point_of_detached_disk() -> anyhow::Result<()> {
 fn rolled_back_node_resets_its_replica_automatically() -> anyhow::Result<()> {
     start_scenario()?.run(|scenario| {
         let name = scenario.cluster.processes.nodes[2].name.clone();
-        let data = scenario
-            .cluster
-            .node(&name)
-            .config_path
-            .with_file_name("data");
+        let data = scenario.cluster.node(&name).dir.join("data");
         let snapshot = data.with_extension("older");
         let stop_node = |scenario: &mut Scenario| -> anyhow::Result<()> {
             let unclean = scenario

@@ -20,12 +20,14 @@ const TMP: &str = env!("CARGO_TARGET_TMPDIR");
 
 #[test]
 fn liveness_probe_succeeds_while_volumes_open() -> anyhow::Result<()> {
-    let cluster = TestCluster::prepare(TMP, 1, 1)?;
-    let name = cluster.processes.nodes[0].name.clone();
-    let disk = FreezableDisk::mount(&cluster.node(&name).config_path.with_file_name("volume"))?;
+    let mut cluster = TestCluster::start(TMP, 1, 1)?;
+    let name = cluster.processes.add_node("b")?;
+    let disk = FreezableDisk::mount(&cluster.node(&name).dir.join("volume"))?;
     cluster.run(move |cluster| {
+        cluster.processes.enroll(&name)?;
+        cluster.processes.kill(|_| true)?;
         let frozen = disk.freeze()?;
-        cluster.processes.start(|_| true)?;
+        cluster.processes.start(|node| node.name == name)?;
         cluster.wait_until(WAIT_TIMEOUT, "the operations port", || {
             Ok(cluster.probe(&name, "/livez")?.0 == 200)
         })?;

@@ -91,7 +91,7 @@ fn list_versions(cluster: &TestCluster) -> anyhow::Result<(Vec<String>, Vec<Stri
 fn allocated_bytes(cluster: &TestCluster) -> anyhow::Result<u64> {
     let mut blocks = 0;
     for node in &cluster.processes.nodes {
-        for entry in fs::read_dir(node.config_path.with_file_name("volume"))? {
+        for entry in fs::read_dir(node.dir.join("volume"))? {
             // Compaction may have renamed or removed the file in the meantime.
             blocks += entry?.metadata().map_or(0, |metadata| metadata.blocks());
         }
@@ -260,7 +260,7 @@ fn only_operators_learn_the_study_of_a_lost_pack() -> anyhow::Result<()> {
         }
         admin(cluster, "storage pack run")?;
         for node in &cluster.processes.nodes {
-            disk::corrupt_volume(&node.config_path.with_file_name("volume"), 1, 100)?;
+            disk::corrupt_volume(&node.dir.join("volume"), 1, 100)?;
         }
         let verification = cluster
             .processes

@@ -14,7 +14,7 @@ fn packing_is_invisible_to_clients() -> anyhow::Result<()> {
     cluster.processes.add_settings("[erasure]\ndelay = '1s'\n");
     cluster.processes.set_recovery_window("2s")?;
     // Small volumes have small segments, which the script searches for shards.
-    cluster.processes.set_volume_capacity("1GiB")?;
+    cluster.processes.set_volume_capacity("1GiB");
     cluster.processes.start(|_| true)?;
     cluster.initialize()?;
     cluster.run(|cluster| {

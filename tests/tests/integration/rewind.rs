@@ -70,10 +70,7 @@ fn rewind_runbook_undoes_insider_attacks() -> anyhow::Result<()> {
     let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
     cluster.processes.add_node("a")?;
     let witness = cluster.processes.add_node("w")?;
-    let config_path = &cluster.node(&witness).config_path;
-    let config = fs::read_to_string(config_path)?;
-    let (settings, _) = config.split_once("[[volumes]]").context("a volume")?;
-    fs::write(config_path, format!("roles = [\"witness\"]\n{settings}"))?;
+    cluster.processes.node_mut(&witness).disks.clear();
     for (number, block) in (1..).zip(runbook_blocks("rewind")?) {
         fs::write(cluster.processes.dir.join(format!("block-{number}")), block)?;
     }

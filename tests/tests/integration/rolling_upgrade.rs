@@ -178,6 +178,7 @@ fn ensure_old_release_rejected(
     previous_bin_dir: &Path,
 ) -> anyhow::Result<()> {
     let new_node = scenario.cluster.processes.add_node("a")?;
+    scenario.cluster.processes.enroll(&new_node)?;
     let reason = expect_startup_failure(
         previous_bin_dir,
         &scenario.cluster.node(&new_node).config_path,

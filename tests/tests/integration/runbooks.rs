@@ -75,9 +75,13 @@ fn maintenance_runbooks_work_as_documented() -> anyhow::Result<()> {
         run_runbook(cluster, "site-outage", &[])?;
         cluster.processes.start(|_| true)?;
         cluster.wait_until_ready(WAIT_TIMEOUT)?;
-        run_script(cluster, "loss", "rm */keyring.toml; mv paper shares", &[])?;
+        run_script(
+            cluster,
+            "loss",
+            "rm pki/keyring.toml */etc/pacsvault/node/keyring.toml",
+            &[],
+        )?;
         run_runbook(cluster, "keys-lost", &[])?;
-        run_runbook(cluster, "renew-certificates", &[])?;
         run_script(cluster, "read", READ_SCRIPT, &[])
     })
 }
@@ -88,6 +92,7 @@ fn quorum_lost_runbook_recovers_from_single_survivor() -> anyhow::Result<()> {
         run_script(cluster, "store", STORE_SCRIPT, &[])?;
         cluster.processes.kill(|node| node.name != "a1")?;
         run_runbook(cluster, "quorum-lost", &[])?;
+        cluster.wait_until(WAIT_TIMEOUT, "a leader", || Ok(cluster.leader().is_ok()))?;
         run_script(cluster, "listed", "test -n \"$(pacsvault ls)\"", &[])?;
         // The other two nodes return. Although they form a majority of the old voters, they must
         // rejoin the recovered cluster and keep their shards.

@@ -9,7 +9,7 @@ use pacsvault_testkit::{TestCluster, python};
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
 /// The TLS listener uses a node certificate, because a gateway certificate is valid only for client
 /// authentication.
-const TLS: &str = "tls = { cert = \"../pki/node-a1.pem\", key = \"../pki/node-a1.key\" }\n";
+const TLS: &str = "tls = { cert = \"../pki/node-server.pem\", key = \"../pki/node-server.key\" }\n";
 
 /// The cases that run over both HTTP versions.
 const PROTOCOL_CASES: [&str; 9] = [

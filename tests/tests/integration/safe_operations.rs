@@ -61,9 +61,8 @@ fn standard_capacity(cluster: &TestCluster) -> anyhow::Result<Value> {
 fn full_site_is_reported_before_it_costs_site_redundancy() -> anyhow::Result<()> {
     let mut cluster = TestCluster::prepare(TMP, 2, 2)?;
     cluster.processes.add_node("c")?;
-    cluster.processes.set_volume_capacity("400MiB")?;
-    let path = &cluster.node("c1").config_path;
-    fs::write(path, fs::read_to_string(path)?.replace("400MiB", "24MiB"))?;
+    cluster.processes.set_volume_capacity("400MiB");
+    cluster.processes.node_mut("c1").capacity = "24MiB".to_owned();
     cluster.processes.start(|_| true)?;
     cluster.initialize()?;
     cluster.run(|cluster| {
@@ -109,12 +108,11 @@ fn capacity_report_waits_for_an_election() -> anyhow::Result<()> {
 #[test]
 fn three_single_node_sites_can_be_maintained_safely() -> anyhow::Result<()> {
     let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
+    cluster.processes.create_options = "--sites=1,1,1 --development-policy";
     cluster.processes.start(|_| true)?;
     cluster.run(|cluster| {
-        let init = "cluster init --if-not-exists --development-policy --sites 1,1,1";
-        let cheap_init = format!("{init} --profile-spec cheap=2+1:1_site");
-        ensure_rejected(cluster, &cheap_init, &["PV-WRITE-OUTAGE", "2+2"])?;
-        admin(cluster, init)?;
+        let cheap = "cluster create --sites 1,1,1 --profile-spec cheap=2+1:1_site";
+        ensure_rejected(cluster, cheap, &["PV-WRITE-OUTAGE", "2+2"])?;
         cluster.wait_until_ready(WAIT_TIMEOUT)?;
         cluster.processes.configure(FAST_HEALING_CONFIG)?;
         store(cluster, 0)?;

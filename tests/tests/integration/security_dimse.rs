@@ -27,8 +27,8 @@ impl<'a> Target<'a> {
             r#"
             listen_tls = "127.0.0.1:{tls_port}"
             trusted_proxies = ["127.0.0.9"]
-            tls.cert = "../pki/node-a1.pem"
-            tls.key = "../pki/node-a1.key"
+            tls.cert = "../pki/node-server.pem"
+            tls.key = "../pki/node-server.key"
             tls.client_ca = "../modalities.pem"
             "#
         );

@@ -139,7 +139,7 @@ fn pending_locations(status: &Value) -> Vec<String> {
 #[test]
 fn erasure_removes_shards_and_keys_from_raw_files() -> anyhow::Result<()> {
     let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
-    cluster.processes.set_volume_capacity("256MiB")?;
+    cluster.processes.set_volume_capacity("256MiB");
     cluster.processes.add_settings("[erasure]\ndelay = '1s'\n");
     cluster.processes.set_recovery_window("7s")?;
     cluster.processes.start(|_| true)?;

@@ -75,6 +75,6 @@ fn http_endpoints_withstand_hostile_clients() -> anyhow::Result<()> {
 /// A client without a certificate connects to HTTPS endpoints that require one.
 #[test]
 fn rejected_client_certificate_is_recorded_in_the_audit_log() -> anyhow::Result<()> {
-    let tls = "tls = { cert = \"../pki/node-a1.pem\", key = \"../pki/node-a1.key\", client_ca = \"../pki/ca.pem\" }";
+    let tls = "tls = { cert = \"../pki/node-server.pem\", key = \"../pki/node-server.key\", client_ca = \"../pki/ca.pem\" }";
     run_cases(&["rejected_certificates"], tls)
 }

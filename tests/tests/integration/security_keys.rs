@@ -350,13 +350,7 @@ fn forged_rewrap_cannot_make_held_object_unreadable() -> anyhow::Result<()> {
     let dir = cluster.processes.dir.clone();
     fs::copy(dir.join("pki/keyring.toml"), dir.join("old.toml"))?;
     admin(&cluster, "security key rotate")?;
-    fs::copy(
-        dir.join("pki/ca.pem"),
-        dir.join(KEYLESS_NODE).join("ca.pem"),
-    )?;
-    let config_path = &cluster.node(KEYLESS_NODE).config_path;
-    let config = fs::read_to_string(config_path)?.replace("../pki/ca.pem", "ca.pem");
-    fs::write(config_path, config)?;
+    cluster.processes.node_mut(KEYLESS_NODE).without_keys = true;
     start(&mut cluster)?;
     cluster.run(|cluster| {
         gateway(cluster, &(put_arguments("held") + " --keyring old.toml"))?;
@@ -458,16 +452,6 @@ fn fencing_every_volume_leaves_objects_readable() -> anyhow::Result<()> {
     })
 }
 
-/// Restarts all nodes with a copy of `keyring`, which is faster than waiting for them to reload it.
-fn restart_with_keyring(cluster: &mut TestCluster, keyring: &str) -> anyhow::Result<()> {
-    cluster.processes.kill(|_| true)?;
-    let dir = &cluster.processes.dir;
-    fs::copy(dir.join(keyring), dir.join("pki/keyring.toml"))?;
-    cluster.processes.start(|_| true)?;
-    cluster.wait_until_ready(WAIT_TIMEOUT)?;
-    Ok(())
-}
-
 /// A gateway with a restricted keyring goes through a rotation. Retiring the old generation must
 /// not break an access key, and a gateway that missed the rotation must not acknowledge objects
 /// that no other process can read.
@@ -529,12 +513,12 @@ fn rotation_with_restricted_keyrings_leaves_nothing_unreadable() -> anyhow::Resu
 
         // It does once they have the keyring. The status reports if they lose it again.
         fs::copy(dir.join("pki/keyring.toml"), dir.join("previous.toml"))?;
-        restart_with_keyring(cluster, "next/keyring.toml")?;
+        cluster.restart_with_keyring("next/keyring.toml")?;
         cluster.wait_until(WAIT_TIMEOUT, "the activation", || {
             Ok(cluster.layout()?.key_generation == 3)
         })?;
         gateway(cluster, &put("after"))?;
-        restart_with_keyring(cluster, "previous.toml")?;
+        cluster.restart_with_keyring("previous.toml")?;
         cluster.wait_until(WAIT_TIMEOUT, "a warning about the missing keys", || {
             let warnings = cluster.node_status("a1")?.warnings;
             Ok(warnings
@@ -627,7 +611,7 @@ fn node_ignores_keyring_of_another_root_key() -> anyhow::Result<()> {
     start(&mut cluster)?;
     cluster.run(|cluster| {
         wait_for_pin(cluster)?;
-        restart_with_keyring(cluster, "forged/keyring.toml")?;
+        cluster.restart_with_keyring("forged/keyring.toml")?;
         cluster.wait_until(WAIT_TIMEOUT, "a warning about the keyring", || {
             let warnings = cluster.node_status("a1")?.warnings;
             Ok(warnings.iter().any(|warning| {

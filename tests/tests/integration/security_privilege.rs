@@ -1,6 +1,6 @@
 //! Attacks with node certificates and with the operator role, and the policy of a new cluster.
 
-use std::{fs, process::Command as Process, time::Duration};
+use std::{process::Command as Process, time::Duration};
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
@@ -224,8 +224,8 @@ fn node_certificate_cannot_destroy_data(
     admin(cluster, &format!("object get {DOCUMENT} --out copy")).map(drop)
 }
 
-/// A node is removed, and its thief keeps using both its first and its renewed certificate: on a
-/// connection that was already open, to join again, and after a replacement has taken the name.
+/// A node is removed, and its thief keeps using its certificate: on a connection that was already
+/// open, to join again, and after a replacement has taken the name.
 #[test]
 fn removal_revokes_the_node_certificate() -> anyhow::Result<()> {
     const NODE: &str = "c2";
@@ -236,23 +236,7 @@ fn removal_revokes_the_node_certificate() -> anyhow::Result<()> {
     cluster.run(|cluster| {
         let first = Attacker::new(cluster, NODE)?;
         first.call(cluster, "a1", Request::Status)?;
-        cluster
-            .processes
-            .stop(WAIT_TIMEOUT, |node| node.name == NODE)?;
-        let pki = cluster.processes.pki_dir();
-        for extension in ["pem", "key"] {
-            fs::remove_file(pki.join(format!("node-{NODE}.{extension}")))?;
-        }
-        cluster.processes.issue_certificate(&pki, "node", NODE)?;
-        let renewed = Attacker::new(cluster, NODE)?;
-        // A starting node registers its key. The new address shows when that has happened.
-        cluster.processes.change_port(NODE)?;
-        cluster.processes.start(|node| node.name == NODE)?;
         let id = cluster.member_id(NODE)?;
-        cluster.wait_until(WAIT_TIMEOUT, "the node to register again", || {
-            Ok(cluster.layout()?.nodes[&id].address == cluster.node(NODE).address)
-        })?;
-
         cluster.processes.kill(|node| node.name == NODE)?;
         let removal = Command::SetNodeState {
             node: id,
@@ -266,7 +250,6 @@ fn removal_revokes_the_node_certificate() -> anyhow::Result<()> {
             Ok(is_current && !status.voters.contains(&id))
         })?;
         ensure_revoked(cluster, &first)?;
-        ensure_revoked(cluster, &renewed)?;
 
         cluster.processes.wipe(NODE)?;
         cluster.processes.start(|node| node.name == NODE)?;
@@ -275,8 +258,7 @@ fn removal_revokes_the_node_certificate() -> anyhow::Result<()> {
             cluster.member_id(NODE)? != id,
             "the replacement has a new ID"
         );
-        ensure_revoked(cluster, &first)?;
-        ensure_revoked(cluster, &renewed)
+        ensure_revoked(cluster, &first)
     })
 }
 
@@ -414,9 +396,9 @@ fn operator_role_cannot_reach_phi() -> anyhow::Result<()> {
 #[test]
 fn new_cluster_denies_by_default() -> anyhow::Result<()> {
     let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
+    cluster.processes.create_options = "--sites=1,1,1";
     cluster.processes.start(|_| true)?;
     cluster.run(|cluster| {
-        admin(cluster, "cluster init --if-not-exists --sites 1,1,1")?;
         cluster.wait_until_ready(WAIT_TIMEOUT)?;
         let policy = admin(cluster, "access policy show")?;
         ensure!(policy.matches("[[grants]]").count() == 1, "{policy}");

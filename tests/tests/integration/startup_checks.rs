@@ -21,8 +21,14 @@ use rcgen::{
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
 
+fn stopped_node() -> anyhow::Result<TestCluster> {
+    let mut cluster = TestCluster::start(TMP, 1, 1)?;
+    cluster.processes.stop(WAIT_TIMEOUT, |_| true)?;
+    Ok(cluster)
+}
+
 /// Writes a copy of the first node's configuration with `from` replaced by `to`, and returns its
-/// path.
+/// path. In `to`, `../` is the cluster's directory.
 fn write_modified_config(cluster: &TestCluster, from: &str, to: &str) -> anyhow::Result<PathBuf> {
     let config = &cluster.processes.nodes[0].config_path;
     let text = fs::read_to_string(config)?;
@@ -31,7 +37,7 @@ fn write_modified_config(cluster: &TestCluster, from: &str, to: &str) -> anyhow:
         "the configuration has no {from:?}:\n{text}"
     );
     let path = config.with_file_name("changed.toml");
-    fs::write(&path, text.replace(from, to))?;
+    fs::write(&path, text.replace(from, &to.replace("../", "../../../")))?;
     Ok(path)
 }
 
@@ -74,7 +80,7 @@ fn issue_with_identity(pki: &Path, uri: &str, stem: &str) -> anyhow::Result<()> 
 
 #[test]
 fn wrong_certificate_prevents_startup() -> anyhow::Result<()> {
-    TestCluster::prepare(TMP, 1, 1)?.run(|cluster| {
+    stopped_node()?.run(|cluster| {
         let other_pki = cluster.processes.dir.join("other");
         Authority::create(&other_pki, wall_now())?;
         cluster
@@ -82,32 +88,32 @@ fn wrong_certificate_prevents_startup() -> anyhow::Result<()> {
             .issue_certificate(&other_pki, "node", "a1")?;
         // The CA of another cluster with this cluster's node certificate, and the reverse.
         let expected = ["belongs to cluster", "a ca from the same cluster"];
-        expect_config_error(cluster, "../pki/ca.pem", "../other/ca.pem", &expected)?;
-        expect_config_error(cluster, "../pki/node-a1.", "../other/node-a1.", &expected)?;
+        expect_config_error(cluster, "node/ca.pem", "../other/ca.pem", &expected)?;
+        expect_config_error(cluster, "node/host.", "../other/node-a1.", &expected)?;
         // A node certificate in place of the CA certificate, a missing file, and the key of another
         // certificate.
         expect_config_error(
             cluster,
-            "../pki/ca.pem",
+            "node/ca.pem",
             "../pki/node-a1.pem",
             &["not a node or client certificate"],
         )?;
         expect_config_error(
             cluster,
-            "../pki/ca.pem",
+            "node/ca.pem",
             "../pki/none.pem",
-            &["none.pem", "pacsvault security pki issue"],
+            &["none.pem", "check the path"],
         )?;
         expect_config_error(
             cluster,
-            "../pki/node-a1.key",
+            "node/host.key",
             "../other/node-a1.key",
             &["private key does not match"],
         )?;
         // Certificates with the wrong role.
         expect_config_error(
             cluster,
-            "../pki/node-a1.",
+            "node/host.",
             "../pki/operator-admin.",
             &["requires a node certificate", "operator"],
         )?;
@@ -119,7 +125,7 @@ fn wrong_certificate_prevents_startup() -> anyhow::Result<()> {
         )?;
         expect_config_error(
             cluster,
-            "../pki/node-a1.",
+            "node/host.",
             "../pki/janitor-a1.",
             &["janitor", "the role node, gateway, operator"],
         )?;
@@ -131,7 +137,7 @@ fn wrong_certificate_prevents_startup() -> anyhow::Result<()> {
         )?;
         expect_config_error(
             cluster,
-            "../pki/node-a1.",
+            "node/host.",
             "../other/forged-a1.",
             &["not signed by this cluster's ca", "check that ca.pem"],
         )?;
@@ -141,7 +147,7 @@ fn wrong_certificate_prevents_startup() -> anyhow::Result<()> {
             .issue_certificate(&cluster.processes.pki_dir(), "node", "b9")?;
         expect_config_error(
             cluster,
-            "../pki/node-a1.",
+            "node/host.",
             "../pki/node-b9.",
             &["is for node b9", "use the certificate of a1"],
         )
@@ -150,12 +156,12 @@ fn wrong_certificate_prevents_startup() -> anyhow::Result<()> {
 
 #[test]
 fn configuration_error_is_reported_with_its_location() -> anyhow::Result<()> {
-    TestCluster::prepare(TMP, 1, 1)?.run(|cluster| {
+    stopped_node()?.run(|cluster| {
         expect_config_error(
             cluster,
             "site = ",
             "sight = ",
-            &["sight", "line 2", "unknown field"],
+            &["sight", "line 9", "unknown field"],
         )?;
         expect_config_error(
             cluster,
@@ -167,13 +173,13 @@ fn configuration_error_is_reported_with_its_location() -> anyhow::Result<()> {
             cluster,
             "16GiB",
             "16 bananas",
-            &["capacity = ", "bananas", "TiB", "line 16"],
+            &["capacity = ", "bananas", "TiB", "line 17"],
         )?;
         expect_config_error(
             cluster,
             "\"127.0.0.1:",
             "\"127.0.0.1.",
-            &["127.0.0.1.", "line 4"],
+            &["127.0.0.1.", "line 5"],
         )?;
         let missing = cluster.processes.dir.join("nowhere/node.toml");
         fs::create_dir_all(missing.parent().unwrap_or(Path::new("/")))?;
@@ -194,7 +200,7 @@ fn foreign_disk_is_rejected_without_modification() -> anyhow::Result<()> {
             .processes
             .nodes
             .iter()
-            .filter_map(|node| Some(node.config_path.parent()?.to_path_buf()))
+            .map(|node| node.dir.clone())
             .collect();
         let volume_dir = node_dirs[0].join("volume");
         let moved_dir = node_dirs[0].join("aside");
@@ -223,7 +229,7 @@ fn foreign_disk_is_rejected_without_modification() -> anyhow::Result<()> {
         fs::write(node_dirs[0].join("letters/mother.txt"), "dear")?;
         fs::write(
             &cluster.processes.nodes[0].config_path,
-            format!("{text}\n[[volumes]]\npath = \"letters\"\n"),
+            format!("{text}\n[[volumes]]\npath = \"../../letters\"\n"),
         )?;
         ensure_contains(
             &startup_error(cluster)?,
@@ -257,13 +263,7 @@ fn foreign_disk_is_rejected_without_modification() -> anyhow::Result<()> {
 
 #[test]
 fn volume_of_another_cluster_is_rejected() -> anyhow::Result<()> {
-    TestCluster::prepare(TMP, 1, 1)?.run(|cluster| {
-        cluster.processes.start(|_| true)?;
-        let volume = cluster.processes.dir.join("a1/volume");
-        cluster.wait_until(WAIT_TIMEOUT, "the volume to be formatted", || {
-            Ok(volume.join("volume.id").exists())
-        })?;
-        cluster.processes.stop(WAIT_TIMEOUT, |_| true)?;
+    stopped_node()?.run(|cluster| {
         // Another cluster, whose node has the same name.
         let other_pki = cluster.processes.dir.join("other");
         Authority::create(&other_pki, wall_now())?;
@@ -274,17 +274,16 @@ fn volume_of_another_cluster_is_rejected() -> anyhow::Result<()> {
         let path = cluster.processes.nodes[0]
             .config_path
             .with_file_name("foreign.toml");
-        fs::write(
-            &path,
-            text.replace("../pki/", "../other/")
-                .replace("\"data\"", "\"foreign-data\""),
-        )?;
+        let text = text
+            .replace("node/ca.", "../../../other/ca.")
+            .replace("node/host.", "../../../other/node-a1.");
+        fs::write(&path, text.replace("/data\"", "/foreign-data\""))?;
         ensure_contains(
             &expect_startup_failure(&cluster.processes.bin_dir, &path)?,
             &["belongs to node a1 of cluster", "not to this node"],
         )?;
         // The data directory of another cluster is rejected too.
-        fs::write(&path, text.replace("../pki/", "../other/"))?;
+        fs::write(&path, text)?;
         ensure_contains(
             &expect_startup_failure(&cluster.processes.bin_dir, &path)?,
             &[
@@ -303,14 +302,12 @@ fn port_or_directory_in_use_prevents_startup() -> anyhow::Result<()> {
         let node = &cluster.processes.nodes[0];
         let text = fs::read_to_string(&node.config_path)?;
         let path = node.config_path.with_file_name("second.toml");
-        let other_data = "data_dir = \"data-two\"";
-        let other_volume = "path = \"volume-two\"";
-        let with_separate_dirs = |text: &str| {
-            text.replace("data_dir = \"data\"", other_data)
-                .replace("path = \"volume\"", other_volume)
-        };
+        let with_other_data = |text: &str| text.replace("/data\"", "/data-two\"");
         // The same port with different directories.
-        fs::write(&path, with_separate_dirs(&text))?;
+        fs::write(
+            &path,
+            with_other_data(&text).replace("/volume\"", "/volume-two\""),
+        )?;
         ensure_contains(
             &expect_startup_failure(&cluster.processes.bin_dir, &path)?,
             &["cannot listen on", &node.address, "in use"],
@@ -320,14 +317,14 @@ fn port_or_directory_in_use_prevents_startup() -> anyhow::Result<()> {
         let text = text
             .replace(&node.address, &free_address)
             .replace(&node.ops, "127.0.0.1:2");
-        fs::write(&path, text.replace("data_dir = \"data\"", other_data))?;
+        fs::write(&path, with_other_data(&text))?;
         ensure_contains(
             &expect_startup_failure(&cluster.processes.bin_dir, &path)?,
             &["was formatted for another data directory"],
         )?;
         fs::copy(
-            path.with_file_name("data/identity.toml"),
-            path.with_file_name("data-two/identity.toml"),
+            node.dir.join("data/identity.toml"),
+            node.dir.join("data-two/identity.toml"),
         )?;
         ensure_contains(
             &expect_startup_failure(&cluster.processes.bin_dir, &path)?,
@@ -352,9 +349,7 @@ fn node_reports_failed_optional_components_instead_of_stopping() -> anyhow::Resu
         cluster
             .processes
             .append_config("[console]\ntoken_file = \"absent.token\"\n")?;
-        let data_dir = cluster.processes.nodes[0]
-            .config_path
-            .with_file_name("data");
+        let data_dir = cluster.processes.nodes[0].dir.join("data");
         for name in ["isolation", "site-cache"] {
             let path = data_dir.join(name);
             if path.exists() {
@@ -383,10 +378,11 @@ fn node_reports_failed_optional_components_instead_of_stopping() -> anyhow::Resu
 
 #[test]
 fn check_config_finds_a_typo_without_certificates() -> anyhow::Result<()> {
-    let cluster = TestCluster::prepare(TMP, 3, 1)?;
+    let cluster = stopped_node()?;
     let processes = &cluster.processes;
     let gateway = Gateway::prepare(processes, "gateway", "")?;
     fs::remove_dir_all(processes.pki_dir())?;
+    fs::remove_dir_all(processes.nodes[0].keys_dir())?;
     for (binary, config) in [
         ("pacsvault-node", &processes.nodes[0].config_path),
         ("pacsvault-gateway", &gateway.config_path),

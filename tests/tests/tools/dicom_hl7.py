@@ -469,7 +469,7 @@ def sender_is_restricted():
     with connect("127.0.0.2") as connection:
         assert exchange(connection, frame(message("A08", pid))) is None
     update = frame(message("A08", "PID|||500||Säme^Sam", sender="REGISTRY", charset="", encoding="latin-1"))
-    with connect(certificate="node-a1") as connection:
+    with connect(certificate="node-server") as connection:
         assert exchange(connection, update) == "AR"
     assert patient_of(stored) == "500|NORTH|Same^Sam||"
     with connect("127.0.0.2", "gateway-demo") as connection:

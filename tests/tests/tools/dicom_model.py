@@ -503,7 +503,7 @@ class Failover:
 
     def restart(self):
         log = CLEANUP.enter_context(open(f"{self.name}/node.log", "a"))
-        arguments = [f"{BIN_DIR}/pacsvault-node", "--config", Path(self.name, "node.toml").resolve()]
+        arguments = [f"{BIN_DIR}/pacsvault-node", "--config", Path(self.name, "etc/pacsvault/node.toml").resolve()]
         self.pids[self.name] = start(arguments, stdout=log, stderr=log).pid
         wait_until("the node to rejoin", self.is_healthy, 120)
 

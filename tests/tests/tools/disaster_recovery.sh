@@ -97,11 +97,10 @@ back_up() {
   # The second backup reuses the complete audit log chunks of the first.
   pacsvault --cert pki/backup-nightly.pem --key pki/backup-nightly.key backup run
   pacsvault backup list --json | jq -rs '"\(last.bytes / 1048576 | floor) MiB"' > outside/size
-  mkdir shares && cp paper/share-[135].txt shares/
 }
 
 destroy_local_state() {
-  rm -rf pki paper password admin.toml client.toml study-? many files [abc]1/*.pem [abc]1/*.key [abc]1/keyring.toml
+  rm -rf pki admin config.toml shares/share-[24].txt password client.toml study-? many files
   expect_failure "2 provided, 3 required" pacsvault security key restore keys.bundle --out pki shares/share-[13].txt
 }
 

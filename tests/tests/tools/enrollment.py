@@ -194,11 +194,14 @@ def new_keys_are_used_when_every_host_has_them():
 
 
 def hosts_that_miss_a_ca_rotation_catch_up():
-    kill("b2")
-    wait_until("the node is down", lambda: is_marked_down("b2"))
+    kill("b2", "witness")
+    wait_until("the hosts are down", lambda: is_marked_down("b2") and is_marked_down("witness"))
     follow_under_load("operations/certificates.md", "## Rotate the CA")
-    start("b2")
-    wait_until("the restarted node", lambda: "b2" in nodes())
+    # This is the state after a crash between the first two files of an update.
+    shutil.copy(ADMINISTRATION / "pki/ca.pem", config_of("b2").with_suffix(""))
+    for name in ["b2", "witness"]:
+        start(name)
+        wait_until("the restarted node", lambda: name in nodes())
     assert len({(config_of(name).with_suffix("") / "host-ca.key").read_text() for name in ["a1", "b1", "b2"]}) == 1
     for line in ["access list --config alice", "ls --config nightly", "ls --config ris"]:
         run(f"{line}/config.toml")
@@ -239,8 +242,7 @@ def certificate_alone_cannot_join():
     start("spare")
     wait_until("the refusal", lambda: "node spare to be admitted" in Path("spare.log").read_text())
     assert "spare" not in nodes()
-    run(f"cluster host admit {pki}/node-spare.pem")
-    wait_until("the admitted node", lambda: "spare" in nodes())
+    kill("spare")
 
 
 def only_the_enrolled_key_of_a_node_obtains_a_certificate():

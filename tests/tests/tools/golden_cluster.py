@@ -23,6 +23,7 @@ import time
 import urllib.error
 import urllib.request
 import zipfile
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest import mock
 
@@ -41,6 +42,7 @@ TIMEOUT_S = 120
 NODES = ["a1", "b1", "c1"]
 PORT_NAMES = [*NODES, "dicom", "web", "s3"]
 REPOSITORY = "--repo backup --password-file password"
+SHARES = "shares/share-1.txt shares/share-3.txt shares/share-5.txt"
 
 PACKED = "2.25.1"
 UNPACKED = "2.25.2"
@@ -49,37 +51,17 @@ NEW = "2.25.5"
 CORRECTED_NAME = "Corrected^Name"
 S3_OBJECTS = {"simple": b"a simple object", "multipart": b"the only part of an upload"}
 
-CLIENT_CONFIG = """\
-endpoints = {endpoints}
-ca = "pki/ca.pem"
-cert = "pki/{identity}.pem"
-key = "pki/{identity}.key"
-"""
-
-NODE_CONFIG = """\
-name = "{name}"
-site = "{name[0]}"
-data_dir = "nodes/{name}/data"
+NODE_SETTINGS = """\
+data_dir = "../../data"
 listen = "{address}"
-join = {endpoints}
-
-[tls]
-ca = "pki/ca.pem"
-cert = "pki/node-{name}.pem"
-key = "pki/node-{name}.key"
-
-[[volumes]]
-path = "nodes/{name}/volume"
-capacity = "256MiB"
-
-[site_cache]
-size = "64MiB"
+advertise = "{address}"
+ops_listen = "127.0.0.1:0"
+volumes = [{{path = "../../volume", capacity = "256MiB"}}]
+site_cache = {{size = "64MiB"}}
 """
 
-GATEWAY_CONFIG = """\
-[cluster]
-{client}keyring = "pki/gateway-keyring.toml"
-site = "a"
+GATEWAY_SETTINGS = """\
+ops_listen = "127.0.0.1:0"
 
 [dicom]
 listen = "{dicom}"
@@ -104,6 +86,7 @@ class Cluster:
         self.start_time = start_time
         self.environment = {
             "HOME": os.getcwd(),
+            "PACSVAULT_CONFIG": "config.toml",
             "LD_PRELOAD": os.environ["PACSVAULT_TEST_FAKETIME"],
             "FAKETIME": f"{start_time.timestamp() - time.time():+.0f}",
             "FAKETIME_DONT_FAKE_MONOTONIC": "1",
@@ -120,7 +103,7 @@ class Cluster:
     def start(self, *names):
         for name in names:
             program = "pacsvault-node" if name in NODES else "pacsvault-gateway"
-            command = [self.bin_dir / program, "--config", f"{name}.toml"]
+            command = [self.bin_dir / program, "--config", config_path(name)]
             with open(f"{name}.log", "ab") as log:
                 self.processes[name] = subprocess.Popen(command, env=self.environment, stdout=log, stderr=log)
         for name in names:
@@ -158,9 +141,26 @@ class Cluster:
         )
 
     def initialize(self):
-        self.start(*NODES)
-        self.run("cluster init --sites 1,1,1 --development-policy --allow-write-outage --if-not-exists")
+        create = "cluster create --sites 1,1,1 --site a --development-policy --out ."
+        with ThreadPoolExecutor() as executor:
+            creation = executor.submit(self.run, f"{create} {self.prepare_node('a1')}")
+            self.wait_until("the first node is configured", lambda: config_path("a1").exists() or creation.done())
+            self.start("a1")
+            creation.result()
+        for name in NODES[1:]:
+            self.enroll(f"node@{name[0]}", self.prepare_node(name))
+            self.start(name)
         self.wait_for_nodes()
+
+    def prepare_node(self, name):
+        """Writes the local settings of a node, and returns the options of its enrollment."""
+        Path("nodes", name, "volume").mkdir(parents=True)
+        Path(".settings").write_text(NODE_SETTINGS.format(address=self.addresses[name]))
+        return f"--root nodes/{name} --name {name} --address 127.0.0.1 --disk nodes/{name}/volume --settings .settings"
+
+    def enroll(self, holder, options):
+        token = json.loads(self.run(f"cluster host token {holder} --json"))["token"]
+        self.run(f"cluster host join {token} {options}")
 
     def request(self, path, body=None):
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -201,6 +201,10 @@ class Cluster:
                 aws_access_key_id=key["access_key_id"],
                 aws_secret_access_key=key["secret_access_key"],
             )
+
+
+def config_path(name):
+    return Path(f"nodes/{name}/etc/pacsvault/node.toml" if name in NODES else "gateway/etc/pacsvault/gateway.toml")
 
 
 def is_listening(port):
@@ -244,21 +248,6 @@ def make_instance(study, number=1):
     return instance
 
 
-def write_configuration(cluster):
-    endpoints = json.dumps([cluster.addresses[node] for node in NODES])
-    cluster.run("security pki init pki")
-    for role, name in [("operator", "admin"), ("gateway", "main"), *(("node", node) for node in NODES)]:
-        cluster.run(f"security pki issue pki --role {role} {name}")
-    Path("pacsvault.toml").write_text(CLIENT_CONFIG.format(endpoints=endpoints, identity="operator-admin"))
-    for node in NODES:
-        config = NODE_CONFIG.format(name=node, address=cluster.addresses[node], endpoints=endpoints)
-        Path(f"{node}.toml").write_text(config)
-    client = CLIENT_CONFIG.format(endpoints=endpoints, identity="gateway-main")
-    Path("gateway.toml").write_text(GATEWAY_CONFIG.format(client=client, **cluster.addresses))
-    cluster.run("security key export --keyring pki/keyring.toml --out shares")
-    cluster.run("security key restrict main --keyring pki/keyring.toml --out pki/gateway-keyring.toml")
-
-
 def write_studies(cluster):
     for study in [PACKED, UNPACKED, TRASHED]:
         directory = Path("originals", study)
@@ -289,15 +278,17 @@ def write_exports(cluster):
     Path("password").write_text("the password of the golden backup\n")
     cluster.run(f"exchange media export --patient P{PACKED} --as-received --out medium")
     cluster.run(f"backup init {REPOSITORY}")
-    cluster.run(f"backup run {REPOSITORY}")
-    cluster.run(f"security key backup --keyring pki/keyring.toml --out keys.bundle {REPOSITORY}")
+    cluster.run(f"backup run {REPOSITORY} --config job/config.toml")
+    cluster.run(f"security key backup --out keys.bundle {REPOSITORY} {SHARES}")
     cluster.run("security audit verify --checkpoint checkpoint.json --create-checkpoint")
     cluster.run("security audit export --out audit.jsonl")
 
 
 def write_archive(cluster, archive):
-    write_configuration(cluster)
     cluster.initialize()
+    Path(".settings").write_text(GATEWAY_SETTINGS.format(**cluster.addresses))
+    cluster.enroll("gateway@a", "--root gateway --name main --settings .settings")
+    cluster.enroll("backup/main", "--out job")
     cluster.run("cluster config set packing.idle_after=1d packing.max_wait=1d")
     cluster.run("gateway peer add CT1 --source-addresses 127.0.0.1 --allow store --accept-private")
     cluster.run("health --wait")
@@ -336,7 +327,7 @@ def extract(cluster, archive):
 
     with tarfile.open(archive) as tar:
         tar.extractall()
-    for config in Path().glob("*.toml"):
+    for config in Path().rglob("*.toml"):
         config.write_text(re.sub(r"127\.0\.0\.1:(\d+)", new_address, config.read_text()))
 
 
@@ -398,16 +389,16 @@ def check_upgrade(cluster):
 
     cluster.wait_until("the journal is merged", lambda: "journaled_by" in cluster.run(f"security audit export --study {UNPACKED}"))
     cluster.run("security audit verify --checkpoint checkpoint.json")
-    cluster.run(f"backup run {REPOSITORY}")
+    cluster.run(f"backup run {REPOSITORY} --config job/config.toml")
     # A node replaces a catalog that it cannot read with the leader's, which would hide an incompatibility.
     assert not list(Path().glob("nodes/*/data/quarantine/*")), "a node discarded its replica"
 
 
 def check_recovery(cluster):
     shutil.rmtree("nodes")
-    for name in ["keyring.toml", "recovery.key", "ca.pem", "ca.key"]:
-        Path("pki", name).unlink()
-    cluster.run("security key restore keys.bundle --out pki shares/share-1.txt shares/share-3.txt shares/share-5.txt")
+    shutil.rmtree("pki")
+    Path("config.toml").unlink()
+    cluster.run(f"security key restore keys.bundle --out pki {SHARES}")
     cluster.initialize()
     cluster.run("backup recover --repo backup --password-file pki/repository-password --yes")
     cluster.start("gateway")

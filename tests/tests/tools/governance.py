@@ -52,7 +52,7 @@ logging.disable(logging.ERROR)
 warnings.simplefilter("ignore")
 read_toml = lambda path: tomllib.loads(Path(path).read_text())
 GATEWAY = read_toml("gateway/gateway.toml")
-NODES = [read_toml(path) for path in sorted(Path().glob("*/node.toml"))]
+NODES = [read_toml(path) for path in sorted(Path().glob("*/etc/pacsvault/node.toml"))]
 WEB = "http://" + GATEWAY["web"]["listen"]
 CONSOLE = "http://" + NODES[1]["ops_listen"]
 PEERS = [peer for path in Path().glob("settings-*.toml") for peer in read_toml(path).get("peers", {}).values()]
@@ -74,6 +74,14 @@ def run(line, cert="operator-admin", token=""):
     return subprocess.run(
         command(line, cert), env=os.environ | {"PACSVAULT_TOKEN": token}, capture_output=True, text=True
     )
+
+
+def replace_keys():
+    """Rotates the keys of the nodes and those in `pki`, and retires the first generation."""
+    run_cli("security key rotate")
+    shares = [f"shares/share-{number}.txt" for number in [1, 2, 3]]
+    subprocess.check_call([f"{BIN_DIR}/pacsvault", "--config", "admin/config.toml", "security", "key", "rotate", *shares])
+    wait_until("the old generation is retired", lambda: run("security key retire").returncode == 0, seconds=180)
 
 
 def run_cli(line, fails=None, **credentials):
@@ -651,7 +659,7 @@ def sign_again(lines, checkpoint, cert):
     signature = serialization.load_pem_private_key(Path(f"pki/{cert}.key").read_bytes(), None).sign(
         text.encode(), ECDSA(hashes.SHA256())
     )
-    chain = ["".join(Path(f"pki/{cert}.pem").read_text().split("-----")[2].split())]
+    chain = ["".join(body.split()) for body in Path(f"pki/{cert}.pem").read_text().split("-----")[2::4]]
     return lines + [json.dumps(fields | {"signature": base64.b64encode(signature).decode(), "chain": chain})]
 
 
@@ -732,7 +740,7 @@ def syslog():
         text = re.search(r"```rsyslog\n(.*?)```", (VERIFIER.parent / "operations/audit-log.md").read_text(), re.S)[1]
         for documented_path, test_path in {
             "/etc/pacsvault": f"{CLUSTER_DIR}/pki",
-            "/etc/ssl/logs": f"{CLUSTER_DIR}/{pki}/node-a1",
+            "/etc/ssl/logs": f"{CLUSTER_DIR}/{pki}/node-server",
             "/var/log/dicom-audit.log": str(log),
         }.items():
             text = text.replace(documented_path, test_path)
@@ -770,7 +778,7 @@ def syslog():
     first.kill()
     first.wait()
     run_cli("security pki init other")
-    run_cli("security pki issue other --role node a1 --host localhost")
+    run_cli("security pki issue other --role node server --host localhost")
     max_file_bytes = log.stat().st_size + 500
     second = receiver("other", max_file_bytes)
     wait_until("the certificate is rejected", lambda: "certificate" in Path("forward.log").read_text())
@@ -921,8 +929,8 @@ def retention():
         for entry in read_toml("pki/keyring.toml")["secrets"]["generations"]
     }
     content_key(generations(), "main/1.2/1.2.1/1.2.1.1", old.write_id, old.encryption.key)
-    run_cli("security key rotate")
-    wait_until("the old generation is retired", lambda: run("security key retire") and list(generations()) == [2], seconds=180)
+    replace_keys()
+    assert list(generations()) == [2]
     run_cli("study get 1.1 --out rotated", cert="gateway-demo")
 
 

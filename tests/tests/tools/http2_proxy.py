@@ -33,7 +33,7 @@ class Http2Proxy:
     """
 
     def __init__(self, gateway_url):
-        Path("proxy.pem").write_text(Path("pki/node-a1.pem").read_text() + Path("pki/node-a1.key").read_text())
+        Path("proxy.pem").write_text(Path("pki/node-server.pem").read_text() + Path("pki/node-server.key").read_text())
         with socket.create_server(("127.0.0.1", 0)) as proxy, socket.create_server(("127.0.0.1", 0)) as bridge:
             proxy_address = "%s:%d" % proxy.getsockname()
             self.url = "https://" + proxy_address

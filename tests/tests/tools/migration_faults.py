@@ -243,13 +243,13 @@ def tls_context(protocol, has_certificate=True):
     context.verify_mode = ssl.CERT_REQUIRED
     context.load_verify_locations(PKI / "ca.pem")
     if has_certificate:
-        context.load_cert_chain(PKI / "node-a1.pem", PKI / "node-a1.key")
+        context.load_cert_chain(PKI / "node-server.pem", PKI / "node-server.key")
     return context
 
 
 def receiver_requires_a_certificate():
     archive = FaultyArchive(make_study("6.3", 1))
-    tls = f"--server-ca {PKI}/ca.pem --tls-cert {PKI}/node-a1.pem --tls-key {PKI}/node-a1.key"
+    tls = f"--server-ca {PKI}/ca.pem --tls-cert {PKI}/node-server.pem --tls-key {PKI}/node-server.key"
     arguments = f"in {ARCHIVE} {WITH_MOVE} {tls} {study_list('6.3')}"
     with archive.serve(tls_context(ssl.PROTOCOL_TLS_SERVER)):
         archive.association_options["tls_args"] = (tls_context(ssl.PROTOCOL_TLS_CLIENT, False), "127.0.0.1")

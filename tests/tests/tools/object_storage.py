@@ -254,7 +254,7 @@ def deleted_bucket_is_rebuilt_in_a_new_bucket(cluster):
 
     cluster.s3.create_bucket(Bucket="replacement")
     cluster.kill(CLOUD)
-    config = cluster.directory / CLOUD / "node.toml"
+    config = cluster.config_path(CLOUD)
     config.write_text(config.read_text().replace(f'bucket = "{CLOUD}"', 'bucket = "replacement"'))
     cluster.start(CLOUD)
     cluster.wait_until("the new bucket has all shards", lambda: len(cluster.objects("replacement")) == shard_count)
@@ -429,7 +429,7 @@ def erasure_stays_pending_in_a_bucket_with_versioning(cluster):
 @scenario(*TWO_CLOUDS)
 def lost_catalog_is_recovered_from_the_buckets(cluster):
     def recover_catalog(node, *arguments):
-        config = cluster.directory / node / "node.toml"
+        config = cluster.config_path(node)
         command = [cluster.binaries / "pacsvault-node", "--config", config, "recover-catalog", *arguments]
         subprocess.run(command, cwd=cluster.directory, check=True)
 

@@ -15,6 +15,7 @@ import subprocess
 import tempfile
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import boto3
@@ -32,34 +33,22 @@ SECRET_ACCESS_KEY = "provider-secret"
 BUFFER_BYTES = 1 << 20
 SLOW_DOWN = b"<Error><Code>SlowDown</Code><Message>Please reduce your request rate.</Message></Error>"
 
-NODE_CONFIG = """\
-name = "{name}"
-site = "{site}"
+NODE_SETTINGS = """\
 roles = {roles}
-data_dir = "data"
+data_dir = "../../data"
 recovery_window = "2s"
 listen = "{address}"
+advertise = "{address}"
 ops_listen = "{ops_address}"
-join = {endpoints}
-
-[tls]
-ca = "{ca}"
-cert = "../pki/node-{name}.pem"
-key = "../pki/node-{name}.key"
 """
-VOLUME_CONFIG = """
-[[volumes]]
-path = "volume"
-capacity = "4GiB"
-"""
-OBJECT_STORE_CONFIG = """
+VOLUME_SETTINGS = 'volumes = [{path = "../../volume", capacity = "4GiB"}]'
+OBJECT_STORE_SETTINGS = """
 [object_store]
 endpoint = "http://{endpoint}"
 bucket = "{bucket}"
 prefix = "{prefix}"
-access_key_id_file = "access-key-id"
-secret_access_key_file = "secret-access-key"
-key_file = "../object-store.key"
+access_key_id_file = "../../access-key-id"
+secret_access_key_file = "../../secret-access-key"
 capacity = "100GB"
 """
 CLIENT_CONFIG = """\
@@ -176,11 +165,23 @@ class Cluster:
     def create(self):
         for bucket in self.buckets:
             self.s3.create_bucket(Bucket=bucket)
-        self.start(*self.nodes)
         topology = "--sites 1,1 --witness --profile-spec 'standard=1+1:1 site' --allow-write-outage"
         if "storage" in self.site_c_roles:
             topology = "--sites 1,1,1"
-        self.cli(f"cluster init {topology} --development-policy --if-not-exists")
+        # The command deletes the secrets that it uses, and the clients of the tests need them.
+        for name in ["pki", "shares"]:
+            shutil.copytree(self.directory / name, self.directory / "admin" / name)
+        options = self.prepare_host("a1", ["storage", "voter"])
+        with ThreadPoolExecutor() as executor:
+            creation = executor.submit(self.cli, f"cluster create {topology} --development-policy --site a --out admin {options}")
+            self.wait_until("the first node is configured", lambda: self.config_path("a1").exists() or creation.done())
+            self.start("a1")
+            creation.result()
+        self.enroll("b1", "b", ["storage", "voter"])
+        if self.site_c_roles:
+            self.enroll("c1", "c", self.site_c_roles)
+        for name in self.buckets:
+            self.enroll(name, name, ["object-store", "voter"] if name == self.buckets[0] else ["object-store"])
         (self.directory / "cluster.toml").write_text(MANUAL_PACKING + self.node_settings)
         self.cli("cluster config apply cluster.toml --yes")
         self.wait_until_up()
@@ -188,18 +189,16 @@ class Cluster:
             self.cli(f"access grant {grant} --tenant {TENANT}")
 
     def destroy(self):
-        """Stops the nodes, and deletes their disks and buckets. The keys and the configuration files remain."""
+        """Stops the nodes, and deletes their files and buckets. The keys remain."""
         self.kill(*self.nodes)
-        for node in self.nodes:
-            for path in filter(Path.is_dir, (self.directory / node).iterdir()):
-                shutil.rmtree(path)
+        for name in ["admin", *self.nodes]:
+            shutil.rmtree(self.directory / name)
         for bucket in self.buckets:
             self.s3.delete_bucket(Bucket=bucket)
 
     def write_configs(self):
         endpoints = [self.addresses[node] for node in DISK_NODES]
         self.cli("security pki init pki")
-        # Without recovery shares, `pacsvault health` never reports `OK`.
         self.cli("security key export --keyring pki/keyring.toml --out shares")
         for role, name in [("operator", "admin"), ("gateway", "demo")]:
             self.cli(f"security pki issue pki --role {role} {name} --host 127.0.0.1")
@@ -212,44 +211,41 @@ class Cluster:
             f'[dicom]\nlisten = "{self.addresses["dicom"]}"\n'
             f'[web]\nlisten = "{self.addresses["gateway"]}"\nallow_anonymous = true\n'
         )
-        self.cli("security key object-store --out object-store.key")
-        for name in DISK_NODES:
-            self.write_node_config(name, name[0], ["storage", "voter"])
-        if self.site_c_roles:
-            self.write_node_config("c1", "c", self.site_c_roles)
-        for name in self.buckets:
-            self.write_node_config(name, name, ["object-store", "voter"] if name == self.buckets[0] else ["object-store"])
 
-    def write_node_config(self, name, site, roles):
-        self.cli(f"security pki issue pki --role node {name} --host 127.0.0.1")
+    def config_path(self, node):
+        return self.directory / node / "etc/pacsvault/node.toml"
+
+    def prepare_host(self, name, roles):
+        """Writes the local settings of a node, and returns the options of its enrollment."""
         home = self.directory / name
         home.mkdir()
+        options = f"--root {name} --name {name} --address 127.0.0.1 --settings {name}/settings.toml"
+        text = NODE_SETTINGS.format(roles=roles, address=self.addresses[name], ops_address=self.addresses[f"{name}-ops"])
         if "storage" in roles:
-            ca = "../pki/ca.pem"
-            storage = VOLUME_CONFIG
-        else:
-            # A node looks for the keyring next to the CA certificate, so this one has none.
-            shutil.copy(self.directory / "pki/ca.pem", home)
-            ca = "ca.pem"
-            storage = ""
+            (home / "volume").mkdir()
+            options += f" --disk {name}/volume"
+            text += VOLUME_SETTINGS
         if "object-store" in roles:
-            storage = OBJECT_STORE_CONFIG.format(endpoint=self.addresses["proxy"], bucket=name, prefix=PREFIX)
-            storage += self.object_store_settings
+            text += OBJECT_STORE_SETTINGS.format(endpoint=self.addresses["proxy"], bucket=name, prefix=PREFIX)
+            text += self.object_store_settings
             (home / "access-key-id").write_text(ACCESS_KEY_ID)
             (home / "secret-access-key").write_text(SECRET_ACCESS_KEY)
-        endpoints = [self.addresses[node] for node in DISK_NODES]
-        addresses = {"address": self.addresses[name], "ops_address": self.addresses[f"{name}-ops"]}
-        text = NODE_CONFIG.format(name=name, site=site, roles=roles, ca=ca, endpoints=endpoints, **addresses)
-        (home / "node.toml").write_text(text + storage)
+        (home / "settings.toml").write_text(text)
+        return options
+
+    def enroll(self, name, site, roles):
+        holder = {"storage": f"node@{site}", "object-store": f"node@{site} --without-keys", "voter": f"witness@{site}"}[roles[0]]
+        [issued] = self.cli(f"cluster host token {holder} --config admin/config.toml")
+        self.cli(f"cluster host join {issued['token']} {self.prepare_host(name, roles)}")
+        self.start(name)
 
     def add_node(self, name, site, roles):
         """Starts another node and waits until it is up. An object store node gets a new bucket with the node's name."""
         self.assign_ports(name, f"{name}-ops")
-        self.write_node_config(name, site, roles)
         if "object-store" in roles:
             self.s3.create_bucket(Bucket=name)
         self.nodes.append(name)
-        self.start(name)
+        self.enroll(name, site, roles)
         self.wait_until(f"node {name} is up", lambda: name in self.nodes_up())
         if roles == ["voter"]:
             self.witnesses.append(name)
@@ -265,7 +261,7 @@ class Cluster:
 
     def start(self, *nodes):
         for name in nodes:
-            self.spawn(name, [self.binaries / "pacsvault-node", "--config", self.directory / name / "node.toml"])
+            self.spawn(name, [self.binaries / "pacsvault-node", "--config", self.config_path(name)])
 
     def start_gateway(self):
         self.spawn("gateway", [self.binaries / "pacsvault-gateway", "--config", self.directory / "gateway.toml"])

@@ -68,7 +68,7 @@ class Cluster:
     def disable_recovery_window(self):
         """Restarts the cluster, so that the originals of a pack are freed immediately."""
         self.stop()
-        for path in self.home.glob("data/nodes/*/node.toml"):
+        for path in self.home.glob("data/hosts/*/etc/pacsvault/node.toml"):
             path.write_text('recovery_window = "0s"\n' + path.read_text())
         self.start()
 
@@ -115,7 +115,7 @@ class Cluster:
         self.run("storage", "pack", "run", *studies, "--timeout", f"{TIMEOUT_S}s")
 
     def volume_files(self):
-        return [path for path in self.home.glob("data/nodes/*/volume/**/*") if path.is_file()]
+        return [path for path in self.home.glob("data/hosts/*/volume/**/*") if path.is_file()]
 
     def allocated_bytes(self):
         total = 0

@@ -11,7 +11,6 @@ import os
 import queue
 import random
 import re
-import shutil
 import subprocess
 import sys
 import time
@@ -43,6 +42,7 @@ from governance import (
     encode_dataset,
     image,
     read_toml,
+    replace_keys,
     run,
     run_cli,
     start,
@@ -92,9 +92,9 @@ def stop_server(name):
 def restart_server(name):
     stop_server(name)
     kind = "gateway" if name == "gateway" else "node"
-    config = Path(name, f"{kind}.toml").absolute()
+    config = Path(name, "gateway.toml" if kind == "gateway" else "etc/pacsvault/node.toml").absolute()
     environment = {key: value for key, value in os.environ.items() if key != "PACSVAULT_CONFIG"}
-    with open(config.with_suffix(".log"), "a") as log:
+    with open(Path(name, f"{kind}.log"), "a") as log:
         arguments = [f"{BIN_DIR}/pacsvault-{kind}", "--config", config]
         PROCESSES[name] = start(arguments, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
@@ -112,10 +112,7 @@ def restart_server(name):
 def start_site_c():
     """Starts the nodes of site c without a keyring, and waits until writes are fully redundant."""
     for name in ["c1", "c2"]:
-        # A node looks for the keyring next to the CA certificate.
-        shutil.copy("pki/ca.pem", name)
-        config = Path(name, "node.toml")
-        config.write_text(config.read_text().replace("../pki/ca.pem", "ca.pem"))
+        Path(name, "etc/pacsvault/node/keyring.toml").unlink(missing_ok=True)
         restart_server(name)
     write = "object put admin.toml --study 1.0 --strict"
     wait_until("writes are fully redundant", lambda: run(write, cert=THICK).returncode == 0, seconds=120)
@@ -633,13 +630,7 @@ def responses_are_the_same_while_a_site_is_down():
 @step
 def packs_are_readable_after_their_key_generation_is_retired():
     study = reference_study()
-    run_cli("security key rotate")
-
-    def is_retired():
-        run("security key retire")
-        return [entry["number"] for entry in read_toml("pki/keyring.toml")["secrets"]["generations"]] == [2]
-
-    wait_until("the old generation is retired", is_retired, seconds=180)
+    replace_keys()
     restart_server("gateway")
     for read in [study.read_dicomweb, study.read_grpc]:
         assert_equal(dict(read()), study.before[study.interfaces.index(read)])

@@ -3,7 +3,7 @@
 # `study generate --seed N` creates the study with this UID.
 study() { echo "2.25.700000000000$1"; }
 as() { pacsvault --cert "pki/operator-$1.pem" --key "pki/operator-$1.key" "${@:2}"; }
-address() { sed -n 's/^advertise = "\(.*\)"/\1/p' "$1/node.toml"; }
+address() { sed -n 's/^advertise = "\(.*\)"/\1/p' "$1/etc/pacsvault/node.toml"; }
 digests() { find "$1" -type f -exec sha256sum {} + | cut -d' ' -f1 | sort; }
 retrieve() { rm -rf back && pacsvault study get "$(study "$1")" --out back; }
 is_intact() { retrieve "$1" && diff <(digests back) <(digests "study-$1"); }
@@ -48,7 +48,7 @@ erase_held_study() {
 
 # Makes node $1 trust the attacker's CA and win an election.
 compromise() {
-  cat rogue/ca.pem >> "$1/ca.pem"
+  cat rogue/ca.pem >> "$1/etc/pacsvault/node/ca.pem"
   ssh "$1" systemctl reload pacsvault-node
   eventually pacsvault cluster transfer-leader "$1"
 }
@@ -89,8 +89,8 @@ attack() {
   PACSVAULT_ENDPOINTS=$(address "$voter") erase_held_study 3 ghost-1 ghost-2
 
   # The leader refuses a key generation that was appended to its keyring.
-  sed -n '/^\[\[secrets.generations/,$ { s/^number = 1$/number = 2/; p }' pki/keyring.toml >> "$voter/keyring.toml"
-  fails_with 'root key' pacsvault-node --config "$voter/node.toml" --check
+  sed -n '/^\[\[secrets.generations/,$ { s/^number = 1$/number = 2/; p }' pki/keyring.toml >> "$voter/etc/pacsvault/node/keyring.toml"
+  fails_with 'root key' pacsvault-node --config "$voter/etc/pacsvault/node.toml" --check
 
   for seed in 1 2 3 4; do not is_intact $seed; done
   eventually fails_with PV-DESTRUCTION-PENDING pacsvault status --json
@@ -127,7 +127,7 @@ follow_runbook() {
   source block-1
   source block-2 > inventories.txt
   FIRST=$(awk '/log entries after/ { print $4, $2 }' inventories.txt | sort -n | tail -1 | cut -d' ' -f2)
-  fails_with 'created with --to' pacsvault-node --config "$FIRST/node.toml" recover-catalog --from ./*.inventory
+  fails_with 'created with --to' pacsvault-node --config "$FIRST/etc/pacsvault/node.toml" recover-catalog --from ./*.inventory
   RECOVER=${RECOVER/$TIME/2020-01-01T00:00:00Z} fails_with 'not created with --to' source block-3
   LOST= fails_with 'named in --lost' source block-3
   source block-3

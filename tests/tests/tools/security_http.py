@@ -34,7 +34,7 @@ for name in [name for name in os.environ if name.startswith(("AWS_", "PACSVAULT_
 os.environ |= {"HOME": CLUSTER_DIR, "PACSVAULT_CONFIG": "admin.toml", "no_proxy": "*"}
 DEFAULT = tomllib.loads(Path("default/gateway.toml").read_text())
 CONFIGURED = tomllib.loads(Path("configured/gateway.toml").read_text())
-CONSOLE = tomllib.loads(Path("a1/node.toml").read_text())["ops_listen"]
+CONSOLE = tomllib.loads(Path("a1/etc/pacsvault/node.toml").read_text())["ops_listen"]
 TOKEN = Path("token").read_text()
 PROXY = "127.0.0.2"
 DAY_S = 86400

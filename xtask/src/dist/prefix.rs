@@ -54,7 +54,6 @@ fn copy_systemd_files(prefix: &Path) -> anyhow::Result<()> {
         let destination = match name.extension().and_then(|extension| extension.to_str()) {
             Some("sysusers") => prefix.join("lib/sysusers.d/pacsvault.conf"),
             Some("tmpfiles") => prefix.join("lib/tmpfiles.d/pacsvault.conf"),
-            Some("toml") => prefix.join(DOC_DIR).join("examples").join(&name),
             _ => prefix.join(UNIT_DIR).join(&name),
         };
         files::copy(&source.join(name), &destination)?;

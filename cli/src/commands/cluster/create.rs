@@ -20,6 +20,10 @@ use pacsvault_keys::{
 use pacsvault_model::{
     config::CertificatesConfig,
     ids::SiteName,
+    layout::{
+        Profile,
+        plan::{check_achievable, defaults_for},
+    },
     wire::v1::{self, HostRole, host_command::Kind},
 };
 use pacsvault_ports::peer::{ErrorCode, InitCluster, PeerExt, Target};
@@ -34,9 +38,12 @@ use pacsvault_security::{
     pki::{HOST_CA_FILE, HostAuthority, generate_host_key},
 };
 
-use super::membership::validate_profiles;
+use super::plan;
 use crate::{
-    commands::host::{client_dir, describe_host, read_node, setup_failure, start, to_command},
+    commands::{
+        host::{client_dir, describe_host, setup_failure, start, to_command},
+        shared::write_outage,
+    },
     context::Context,
     failure::Failure,
     output::{path_text, report_done},
@@ -61,12 +68,7 @@ const STEPS: [(&str, &str); 4] = [
 ];
 
 pub async fn run(context: &Context, args: CreateCluster) -> Result<(), Failure> {
-    let profiles = validate_profiles(
-        &args.sites,
-        args.witness,
-        Vec::new(),
-        args.allow_write_outage,
-    )?;
+    let profiles = validate_profiles(&args)?;
     let site: SiteName = context
         .global
         .site
@@ -112,11 +114,19 @@ pub async fn run(context: &Context, args: CreateCluster) -> Result<(), Failure> 
     delete_secrets(&dir)?;
     start(&installation)?;
 
-    discovery::wait(&client, &endpoint, &[], START_TIMEOUT, |_| ()).await?;
+    discovery::wait(&client, &endpoint, &[], START_TIMEOUT)
+        .await
+        .map_err(|error| {
+            Failure::new(
+                ErrorCode::Timeout,
+                format!("the node has not started: {}", error.0),
+            )
+            .with_hint("see `journalctl -u pacsvault-node`, and run this command again")
+        })?;
     let request = InitCluster {
         profiles,
         client_time: Some(wall_now()),
-        development_policy: false,
+        development_policy: args.development_policy,
     };
     let target = Target {
         address: endpoint,
@@ -127,16 +137,18 @@ pub async fn run(context: &Context, args: CreateCluster) -> Result<(), Failure> 
     {
         return Err(error.into());
     }
-    let mut host = read_node(&client, &installation.certificate_path())?;
+    let certificate = fs::read_to_string(installation.certificate_path()).map_err(setup_failure)?;
     let layout = client.coordinator().linearizable_layout().await?;
-    if let Some(node) = layout
-        .nodes
-        .values()
-        .find(|node| node.name.as_str() == host.name)
-    {
-        host.site = node.site.to_string();
-        host.set_role(HostRole::Node);
-    }
+    let mut nodes = layout.nodes.values();
+    let node = nodes.find(|node| node.name == installation.name);
+    let node = node.ok_or_else(|| Failure::usage("this host is installed under another --name"))?;
+    let host = v1::Host {
+        name: node.name.to_string(),
+        key: key_digest(&parse_chain(&certificate)?)?.0.to_vec().into(),
+        role: HostRole::Node.into(),
+        site: node.site.to_string(),
+        ..Default::default()
+    };
     let credentials = client.credentials();
     let mut administrator = v1::Host {
         name: credentials.identity().name.clone(),
@@ -159,6 +171,34 @@ pub async fn run(context: &Context, args: CreateCluster) -> Result<(), Failure> 
             installation.name
         ),
     )
+}
+
+/// Returns the requested profiles, or the built-in profiles if none were requested. Fails if the
+/// topology cannot meet a profile's durability target, so that the error is reported before the
+/// cluster is initialized.
+fn validate_profiles(args: &CreateCluster) -> Result<Vec<Profile>, Failure> {
+    let topology = plan::build_topology(&args.sites, args.witness)?;
+    let profiles = if args.profiles.is_empty() {
+        defaults_for(&topology)
+    } else {
+        Vec::from_iter(args.profiles.iter().map(|profile| profile.0.clone()))
+    };
+    if profiles.is_empty() {
+        let text =
+            "no built-in profile is available: redundancy requires at least two storage nodes";
+        return Err(Failure::new(ErrorCode::TargetUnachievable, text)
+            .with_hint("specify more nodes with --sites"));
+    }
+    for profile in &profiles {
+        check_achievable(profile, &topology).map_err(|error| {
+            Failure::new(ErrorCode::TargetUnachievable, error.to_string())
+                .with_hint("use `pacsvault cluster plan` to compare profiles and topologies")
+        })?;
+        if !args.allow_write_outage {
+            write_outage::check_profile(profile, &topology)?;
+        }
+    }
+    Ok(profiles)
 }
 
 /// Creates the CA and the encryption keys unless they exist, and signs the CA with a new root key.

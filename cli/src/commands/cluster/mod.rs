@@ -1,11 +1,11 @@
-//! The `cluster` commands, which create a cluster, change its membership and evaluate its fault
+//! The `cluster` commands, which create a cluster, transfer its leadership and evaluate its fault
 //! tolerance.
 
 mod create;
 mod eviction_webhook;
 mod maintenance;
-mod membership;
 mod plan;
+mod transfer_leader;
 mod what_if;
 
 use pacsvault_cli_args::Cluster;
@@ -20,7 +20,7 @@ use crate::{
 
 pub async fn run(context: &Context, command: Cluster) -> Result<(), Failure> {
     match command {
-        Cluster::Membership(command) => membership::run(context, command).await,
+        Cluster::TransferLeader { node } => transfer_leader::run(context, &node).await,
         Cluster::Create(args) => create::run(context, args).await,
         Cluster::Maintenance(args) => maintenance::run(context, args).await,
         Cluster::Plan(args) => plan::run(context, args).await,

@@ -345,10 +345,6 @@ impl From<Error> for Failure {
             Error::WipeRequiresNode(target) => Self::usage(format!(
                 "cannot wipe {target}: --wipe applies to a single node, such as a1"
             )),
-            Error::StillMember(name) => unavailable.with_hint(format!(
-                "run `pacsvault node remove {name} --lost --yes --wait` against the development \
-                 cluster first"
-            )),
             Error::Unavailable(_) => unavailable,
         }
     }

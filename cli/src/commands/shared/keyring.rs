@@ -1,13 +1,9 @@
 //! Warnings and errors of the commands that manage keys and certificates.
 
-use std::{
-    cell::RefCell,
-    path::{Path, PathBuf},
-};
+use std::{cell::RefCell, path::PathBuf};
 
 use pacsvault_admin::{error::Error, key_bundle};
 use pacsvault_client::Client;
-use pacsvault_keys::KeyringFile;
 use pacsvault_model::text::list_text;
 use pacsvault_ports::peer::ErrorCode;
 
@@ -15,30 +11,6 @@ use crate::{
     failure::Failure,
     output::{eprint_line, path_text},
 };
-
-/// Warns that losing the encryption keys loses all data, unless the keyring records that recovery
-/// shares have been exported.
-pub fn warn_unless_shares_exported(keyring: Option<&Path>) {
-    let export_state =
-        keyring.and_then(|path| Some((path, KeyringFile::load(path).ok()?.keyring.exported_at)));
-    let next_step = match export_state {
-        Some((_, Some(_))) => return,
-        Some((path, None)) => {
-            format!(
-                "Export recovery shares with `pacsvault security key export --keyring {}`.",
-                path_text(path)
-            )
-        }
-        None => {
-            "If you have not exported recovery shares yet, run `pacsvault security key export`."
-                .to_owned()
-        }
-    };
-    eprint_line(format!(
-        "WARNING: All data in this cluster is encrypted. If you lose the encryption keys, it is \
-         permanently lost. {next_step}"
-    ));
-}
 
 /// Returns the key bundle that a rotation updates.
 pub fn find_bundle(client: &Client, path: Option<PathBuf>) -> Result<PathBuf, Failure> {

@@ -431,8 +431,8 @@ impl GatewayMonitor {
             .certificate_expiry
             .is_some_and(|expiry| expiry.0 / 1_000 < now.0 / 1_000)
         {
-            let text = "the gateway's certificate has expired; renew it with `pacsvault security pki renew` \
-                        and replace the old files";
+            let text =
+                "the gateway's certificate has expired; see docs/runbooks/renew-certificates.md";
             return Readiness::from_condition(Err(temporary(ErrorCode::CertificateExpired, text)));
         }
         let catalog = Readiness::from_condition(state.responses.check_catalog());

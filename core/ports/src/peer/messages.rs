@@ -306,18 +306,10 @@ impl Warning {
     }
 }
 
-/// An operator's request for a node to join an existing cluster.
-#[derive(Debug, Clone)]
-pub struct JoinVia {
-    /// The existing members to contact.
-    pub seeds: Vec<Target>,
-}
-
 /// An operator's request to create a cluster whose only member is the receiving node.
 #[derive(Debug, Clone)]
 pub struct InitCluster {
-    /// The initial profiles, of which the first becomes the default. If the list is empty, the
-    /// built-in profiles are used.
+    /// The initial profiles, of which the first becomes the default. At least one is required.
     pub profiles: Vec<pacsvault_model::layout::Profile>,
     /// The time on the client's clock, or `None` to skip the comparison with the node's clock.
     pub client_time: Option<WallMillis>,

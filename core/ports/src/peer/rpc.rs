@@ -37,9 +37,8 @@ use super::{
     macros::declare_rpcs,
     messages::{
         Accepted, CheckShard, Find, FindOutdated, FindPage, Freshness, GetShard, InitCluster,
-        JoinResult, JoinVia, List, ListPage, Locate, LocateResult, Lookup, LookupResult,
-        NodeStatus, OutdatedPage, PutShard, ShardData, ShardVerification, TransferLeader,
-        VerifyShards,
+        JoinResult, List, ListPage, Locate, LocateResult, Lookup, LookupResult, NodeStatus,
+        OutdatedPage, PutShard, ShardData, ShardVerification, TransferLeader, VerifyShards,
     },
     site_cache::{ListCachedShards, OfferShards, ProbeCache, ReportStudyUse},
     spec::{ActorUse, Authorization, Check, Effect, Lane, PolicyFreshness, Spec},
@@ -168,13 +167,6 @@ declare_rpcs! {
             request: JoinNode as Converted<v1::JoinNode>,
             reply: JoinResult as Converted<v1::JoinResponse>,
             roles: RoleRule::JOIN, permission: Permission::OPERATE, check: Cluster,
-            effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,
-        }
-        /// Instructs a node that is not a member to join through the given members.
-        JoinVia = "/pacsvault.admin.v1.Admin/JoinVia" {
-            request: JoinVia as Converted<v1::JoinViaRequest>,
-            reply: JoinResult as Converted<v1::JoinResponse>,
-            roles: RoleRule::CHANGE_CLUSTER, permission: Permission::OPERATE, check: Cluster,
             effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,
         }
         /// Creates a cluster that consists of the receiving node.

@@ -15,9 +15,8 @@ use pacsvault_model::{
 
 use super::messages::{
     Accepted, CheckShard, Find, FindLevel, FindOutdated, FindPage, Freshness, GetShard,
-    InitCluster, JoinResult, JoinVia, List, Locate, LocateResult, Lookup, LookupResult, NodeStatus,
-    PutShard, ShardData, ShardVerification, Target, TransferLeader, VerifyShards, VolumeStatus,
-    Warning,
+    InitCluster, JoinResult, List, Locate, LocateResult, Lookup, LookupResult, NodeStatus,
+    PutShard, ShardData, ShardVerification, TransferLeader, VerifyShards, VolumeStatus, Warning,
 };
 use crate::kv::CheckpointFile;
 
@@ -557,37 +556,6 @@ impl TryFrom<v1::SnapshotFile> for CheckpointFile {
             digest: parse_fixed("digest", &message.digest)?,
             name: message.name,
             len_bytes: message.len_bytes,
-        })
-    }
-}
-
-impl From<&JoinVia> for v1::JoinViaRequest {
-    fn from(join: &JoinVia) -> Self {
-        Self {
-            seeds: join.seeds.iter().map(|seed| seed.address.clone()).collect(),
-        }
-    }
-}
-
-impl TryFrom<v1::JoinViaRequest> for JoinVia {
-    type Error = InvalidField;
-    fn try_from(message: v1::JoinViaRequest) -> Parsed<Self> {
-        if message.seeds.is_empty() {
-            return Err(InvalidField::new(
-                "seeds",
-                "must contain at least one member",
-            ));
-        }
-        // The names of the seeds are learned from their certificates.
-        Ok(Self {
-            seeds: message
-                .seeds
-                .into_iter()
-                .map(|address| Target {
-                    address,
-                    name: None,
-                })
-                .collect(),
         })
     }
 }

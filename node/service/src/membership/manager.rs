@@ -28,10 +28,7 @@ use pacsvault_model::{
         command::{GovernanceCommand, JoinNode},
     },
     ids::{DisplayDuration, LogIndex, NodeId, VolumeId, WallMillis},
-    layout::{
-        Profile,
-        plan::{Topology, defaults_for},
-    },
+    layout::Profile,
     origin::Origin,
     policy::Policy,
     wire::Proposal,
@@ -76,15 +73,6 @@ enum JoinAttempt {
     First,
     /// An earlier request may already have admitted this node.
     Repeated,
-}
-
-/// Returns the topology for which the default profiles are chosen if the operator specifies none:
-/// three sites with two storage nodes each.
-fn expected_topology() -> Topology {
-    let sites = ["a", "b", "c"]
-        .into_iter()
-        .filter_map(|name| name.parse().ok());
-    Topology::with_nodes(sites.map(|site| (site, 2)))
 }
 
 /// Makes this node a member of a cluster, and admits other nodes.
@@ -162,7 +150,7 @@ impl MembershipManager {
         if let Some(membership) = self.registry.load()? {
             self.check_cluster(&membership)?;
             {
-                // The lock excludes an operator who repeats `cluster init` concurrently.
+                // The lock excludes an operator who repeats `cluster create` concurrently.
                 let _join_guard = self.join_lock.lock().await;
                 if self.replica.get().is_none() {
                     self.launcher.start(membership.node).await?;
@@ -178,13 +166,13 @@ impl MembershipManager {
             {
                 tracing::warn!(
                     "this node has no catalog yet; if cluster initialization was interrupted, run \
-                     `pacsvault cluster init` again"
+                     `pacsvault cluster create` again"
                 );
             }
         }
         let mut last_message = String::new();
         while self.replica.get().is_none() {
-            if let Err(error) = self.try_join(&self.identity.join).await {
+            if let Err(error) = self.try_join().await {
                 if error.class == Class::Reject {
                     return Err(error);
                 }
@@ -248,6 +236,10 @@ impl MembershipManager {
         profiles: &[Profile],
         policy: Policy,
     ) -> Result<NodeId, RequestError> {
+        if profiles.is_empty() {
+            let (code, text) = (ErrorCode::InvalidArgument, "a cluster needs a profile");
+            return Err(RequestError::new(Class::Reject, code, text));
+        }
         // Holding the lock until the end prevents a concurrent join.
         let _join_guard = self.join_lock.lock().await;
         // Status responses report the initialization from this point on, before this node probes
@@ -334,7 +326,7 @@ impl MembershipManager {
                     let text = format!(
                         "{} is initializing this cluster or starting as a member, and this node \
                          will join it automatically; if no cluster forms, run `pacsvault cluster \
-                         init` again on one node",
+                         create` again",
                         seed.address
                     );
                     return Err(RequestError::new(Class::Retry, ErrorCode::NotMember, text));
@@ -379,12 +371,6 @@ impl MembershipManager {
                 result => result?,
             }
         }
-        let default_profiles = defaults_for(&expected_topology());
-        let profiles = if profiles.is_empty() {
-            &default_profiles[..]
-        } else {
-            profiles
-        };
         let init = Command::InitCluster {
             cluster: self.identity.cluster,
             profiles: profiles.to_vec(),
@@ -415,24 +401,13 @@ impl MembershipManager {
         }
     }
 
-    /// Joins the cluster through `seeds` at an operator's request. A node that is already a member
-    /// registers its current address through them instead.
-    pub(crate) async fn join_via(&self, seeds: &[Target]) -> Result<NodeId, RequestError> {
-        if self.replica.get().is_none() {
-            self.try_join(seeds).await?;
-        } else {
-            self.registrar.register_via(seeds).await?;
-        }
-        Ok(self.replica.require()?.status().node)
-    }
-
-    async fn try_join(&self, seeds: &[Target]) -> Result<(), RequestError> {
+    async fn try_join(&self) -> Result<(), RequestError> {
         let mut last_error = RequestError::new(
             Class::Retry,
             ErrorCode::NotMember,
             "no addresses are configured in `join`",
         );
-        for seed in seeds {
+        for seed in &self.identity.join {
             match self.join_at(seed).await {
                 Ok(()) => return Ok(()),
                 Err(error) if error.class == Class::Reject => return Err(error),

@@ -106,14 +106,6 @@ impl Registrar {
         ));
     }
 
-    /// Registers this node through `seeds`, and learns which members are at those addresses.
-    pub(crate) async fn register_via(&self, seeds: &[Target]) -> Result<(), RequestError> {
-        let discovery = self.discover_moved_members(seeds);
-        let registration = self.forward_registration(seeds);
-        let ((), result) = futures::future::join(discovery, registration).await;
-        result
-    }
-
     /// Fails if this node is already running at the address that the cluster has recorded for it,
     /// which means that this process was started from a copy of its disk.
     ///

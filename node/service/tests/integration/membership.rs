@@ -14,12 +14,12 @@ use pacsvault_model::{
     layout::Profile,
     wire::Proposal,
 };
-use pacsvault_ports::peer::{Class, ErrorCode, Freshness, InitCluster, JoinVia, Reply, Request};
+use pacsvault_ports::peer::{Class, ErrorCode, Freshness, InitCluster, Reply, Request};
 use pacsvault_runtime::wall_now;
 use pacsvault_service::{Membership, MembershipOrigin};
 
 use crate::support::{
-    CLUSTER, FakeRegistry, FakeReplica, NEIGHBOR_ADDRESS, SeedBehavior, TestNode, catalog, target,
+    CLUSTER, FakeRegistry, FakeReplica, NEIGHBOR_ADDRESS, SeedBehavior, TestNode, catalog,
     wait_until,
 };
 
@@ -29,31 +29,28 @@ fn empty_node_state() -> (Arc<FakeReplica>, Arc<FakeRegistry>) {
 
 fn init_request() -> Request {
     Request::InitCluster(InitCluster {
-        profiles: Vec::new(),
+        profiles: vec![catalog::profile()],
         client_time: None,
         development_policy: true,
     })
 }
 
-fn join_via(address: &str) -> Request {
-    Request::JoinVia(JoinVia {
-        seeds: vec![target(address)],
-    })
+/// Lets the node try to join through its seeds, without success.
+async fn try_to_join(fixture: &TestNode) {
+    let attempts = tokio::time::timeout(Duration::from_millis(200), fixture.node.clone().run());
+    attempts.await.expect_err("the node keeps trying");
 }
 
 #[tokio::test]
 async fn unknown_join_outcome_blocks_initialization() {
     let (replica, registry) = empty_node_state();
-    let fixture = TestNode::new(&replica, &registry, &[], Vec::new());
+    let fixture = TestNode::new(&replica, &registry, &["b1:1"], Vec::new());
     fixture.set_seed("b1:1", SeedBehavior::LosesResponse);
-    assert_eq!(
-        fixture.call(join_via("b1:1")).await.unwrap_err().class,
-        Class::Unknown
-    );
+    try_to_join(&fixture).await;
     // Initialization stays blocked after the seed reports that it is not a member (it may be
     // starting), and after a restart.
     fixture.set_seed("b1:1", SeedBehavior::NotMember);
-    fixture.call(join_via("b1:1")).await.unwrap_err();
+    try_to_join(&fixture).await;
     for fixture in [TestNode::new(&replica, &registry, &[], Vec::new()), fixture] {
         let error = fixture.call(init_request()).await.unwrap_err();
         assert_eq!(
@@ -74,24 +71,9 @@ async fn unknown_join_outcome_blocks_initialization() {
 async fn definite_join_failure_allows_initialization() {
     let (replica, registry) = empty_node_state();
     let fixture = TestNode::new(&replica, &registry, &["b1:1", "unreachable:1"], Vec::new());
+    fixture.set_seed("b1:1", SeedBehavior::Leaderless);
+    try_to_join(&fixture).await;
     fixture.set_seed("b1:1", SeedBehavior::NotMember);
-    fixture.set_seed("c1:1", SeedBehavior::Leaderless);
-    assert_eq!(
-        fixture.call(join_via("b1:1")).await.unwrap_err().code,
-        ErrorCode::NotMember
-    );
-    assert_eq!(
-        fixture
-            .call(join_via("unreachable:1"))
-            .await
-            .unwrap_err()
-            .code,
-        ErrorCode::NodeUnreachable
-    );
-    assert_eq!(
-        fixture.call(join_via("c1:1")).await.unwrap_err().code,
-        ErrorCode::NoLeader
-    );
     assert!(registry.pending_joins.lock().is_empty());
     fixture.call(init_request()).await.unwrap();
     assert!(replica.layout().is_some());
@@ -104,11 +86,11 @@ async fn definite_join_failure_allows_initialization() {
 #[tokio::test]
 async fn definite_join_failure_does_not_clear_earlier_unknown_outcome() {
     let (replica, registry) = empty_node_state();
-    let fixture = TestNode::new(&replica, &registry, &[], Vec::new());
+    let fixture = TestNode::new(&replica, &registry, &["b1:1"], Vec::new());
     fixture.set_seed("b1:1", SeedBehavior::LosesResponse);
-    fixture.call(join_via("b1:1")).await.unwrap_err();
+    try_to_join(&fixture).await;
     fixture.set_seed("b1:1", SeedBehavior::Leaderless);
-    fixture.call(join_via("b1:1")).await.unwrap_err();
+    try_to_join(&fixture).await;
     assert_eq!(
         fixture.call(init_request()).await.unwrap_err().code,
         ErrorCode::AlreadyMember
@@ -161,7 +143,7 @@ async fn concurrent_initialization_creates_at_most_one_cluster() {
             .all(|error| error.message.contains("is initializing this cluster")),
         "{errors:?}"
     );
-    // The code must not be `AlreadyMember`, which `cluster init --if-not-exists` interprets as an
+    // The code must not be `AlreadyMember`, which `cluster create` interprets as an
     // existing cluster.
     assert!(
         errors
@@ -283,17 +265,6 @@ async fn leaderless_member_registers_through_other_members() {
     let forwarded = || fixture.peers.forwarded.lock().clone();
     let address = catalog::join(0).address;
     assert_eq!(forwarded(), std::slice::from_ref(&address));
-    // An operator's join request also registers a member, and fails if the seed is unreachable.
-    fixture.call(join_via("b1:1")).await.unwrap();
-    assert_eq!(forwarded(), [address.clone(), address]);
-    assert_eq!(
-        fixture
-            .call(join_via("unreachable:1"))
-            .await
-            .unwrap_err()
-            .code,
-        ErrorCode::NodeUnreachable
-    );
 }
 
 #[tokio::test]

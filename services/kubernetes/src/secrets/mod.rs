@@ -21,11 +21,11 @@ use std::time::Duration;
 
 use pacsvault_admin::kubernetes::{
     CA_ENTRY, CERTIFICATE_ENTRY, KEY_ENTRY, NAME_PREFIX, NODES_SECRET, OPERATOR_SECRET, Options,
-    ensure_host_authority, node_name,
+    ensure_host_authority, is_current, node_name,
 };
 use pacsvault_keys::file::KEYRING_FILE;
 use pacsvault_model::ids::WallMillis;
-use pacsvault_security::{Credentials, Expiry, pki::HOST_CA_FILE};
+use pacsvault_security::pki::HOST_CA_FILE;
 use tokio::{net::TcpStream, time::timeout};
 
 use self::{
@@ -39,8 +39,6 @@ use crate::{
     state::{self, State},
 };
 
-/// Renewal starts 60 days before the cluster would warn about the expiry.
-const RENEW_BEFORE_EXPIRY_MS: u64 = 90 * 86_400_000;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The desired Secrets of an installation.
@@ -230,11 +228,7 @@ fn keep_tenants(secret: &Secret, options: &mut Options) -> Result<(), Error> {
 /// Returns whether the Secret has a certificate from the current CA that is not due for renewal.
 fn has_current_certificate(secret: &Secret, keys: &ClusterKeys, now: WallMillis) -> bool {
     let certificate = secret.entries.get(CERTIFICATE_ENTRY);
-    let Some((certificate, key)) = certificate.zip(secret.entries.get(KEY_ENTRY)) else {
-        return false;
-    };
-    Credentials::from_pem(keys.authority.certificate_pem(), certificate, key, now)
-        .ok()
-        .and_then(|credentials| Expiry::of_chain(credentials.chain()))
-        .is_some_and(|expiry| expiry.at.0.saturating_sub(now.0) > RENEW_BEFORE_EXPIRY_MS)
+    certificate
+        .zip(secret.entries.get(KEY_ENTRY))
+        .is_some_and(|(certificate, key)| is_current(&keys.authority, certificate, key, now))
 }

@@ -3,6 +3,7 @@ use std::{fs, net::TcpListener};
 use pacsvault_admin::kubernetes::{Entries, OBJECT_STORE_KEY_ENTRY};
 use pacsvault_keys::{Keyring, RootKey, object_store::ObjectStoreKey};
 use pacsvault_runtime::wall_now;
+use pacsvault_security::Credentials;
 use pacsvault_security::pki::HostAuthority;
 use serde_json::json;
 
