@@ -130,7 +130,7 @@ impl NodeIssuer {
     ) -> anyhow::Result<v1::EnrollResponse> {
         let (identity, host) = self.authenticate(replica, &authority, chain)?;
         let credentials = self.certificates.current();
-        // The catalog has the newer endorsement after a CA rotation, and the host after a rewind.
+        // The catalog has the newer endorsement after a CA rotation, and the host after a recovery.
         let endorsement = host
             .iter()
             .filter_map(|host| host.endorsement.clone())
@@ -170,9 +170,11 @@ impl NodeIssuer {
                 update.secrets = Bundle { keyring, files }.encrypt_update()?.into();
             }
             let known = host.state.unwrap_or_default();
-            host.endorsement = None;
+            // The next CA rotation needs a valid endorsement in the catalog.
+            host.endorsement = endorsement.filter(|valid| Some(valid) != host.endorsement.as_ref());
             host.state = request.state.filter(|state| {
-                state.trust_serial > known.trust_serial
+                host.endorsement.is_some()
+                    || state.trust_serial > known.trust_serial
                     || state.key_generation > known.key_generation
             });
             if host.state.is_some() {

@@ -101,6 +101,7 @@ fn confirm(txn: &mut Txn<'_, '_>, confirmed: &v1::Host) -> Result<(), CommandErr
         let state = host.state.get_or_insert_default();
         state.trust_serial = state.trust_serial.max(new.trust_serial);
         state.key_generation = state.key_generation.max(new.key_generation);
+        host.endorsement = confirmed.endorsement.clone().or(host.endorsement);
         txn.overlay
             .put(hosts::row_key(&principal), encode_framed(&host));
     }
@@ -151,7 +152,7 @@ pub(crate) fn replace_tokens(
     delete_tokens(txn, u64::MAX)?;
     for record in records {
         if let Some(mut host) = named_host(txn, &check_token(txn, record)?)? {
-            host.key = vec![0; 32].into();
+            host.key = hosts::NO_KEY.to_vec().into();
             let key = hosts::row_key(&principal_of(host.role(), &host.name)?);
             txn.overlay.put(key, encode_framed(&host));
         }

@@ -20,6 +20,9 @@ use crate::{
     tables::{Table, read_message, scan_messages, scan_prefix},
 };
 
+/// The key of a name that must be enrolled again.
+pub(crate) const NO_KEY: [u8; 32] = [0; 32];
+
 /// Returns the token whose secret has the digest `proof`, even if it has expired or has been used.
 pub fn token(view: &dyn View, proof: &[u8]) -> Result<Option<v1::JoinTokenRecord>, Error> {
     read_message(view, &Table::JoinToken.key(&[&Digest::of(proof).0]))

@@ -4,12 +4,13 @@
 //!
 //! - The operator decides which nodes are trusted. The later history may be forged, so it adds no
 //!   node that the operator has not named.
-//! - A join token that was used or revoked later does not become valid again.
+//! - A join token that was used or revoked later does not become valid again, and neither does a key
+//!   that was replaced.
 
 use std::collections::BTreeMap;
 
 use pacsvault_model::{
-    catalog::{Rejection, View, command::JoinNode},
+    catalog::{Rejection, View, command::JoinNode, hosts::principal},
     ids::{NodeId, NodeName},
     layout::{Layout, Node, NodeState, Volume, VolumeState},
     origin::Principal,
@@ -70,6 +71,7 @@ pub(crate) fn apply(
     }
     cluster.set_members(txn.overlay, &layout)?;
     enrollment::delete_tokens(txn, u64::MAX)?;
+    update_clients(txn, later)?;
 
     let current = access.policy();
     let mut policy = current.message().clone();
@@ -170,6 +172,26 @@ fn admit_key(
         host.key = copy_bytes(&key.0);
         txn.overlay
             .put(hosts::row_key(&principal), encode_framed(&host));
+    }
+    Ok(())
+}
+
+/// Revokes the key of each gateway, person or job whose name was bound to another key later, because
+/// either key can be the attacker's. The others keep their later endorsement, which proves itself.
+fn update_clients(txn: &mut Txn<'_, '_>, later: &dyn View) -> Result<(), CommandError> {
+    for mut host in hosts::all(txn.overlay)? {
+        if let Some(principal) = principal(host.role(), &host.name)
+            && !matches!(principal, Principal::Node(_))
+            && let Ok(Some(later)) = hosts::get(later, &principal)
+        {
+            if later.key == host.key {
+                host.endorsement = later.endorsement;
+            } else {
+                host.key = copy_bytes(&hosts::NO_KEY);
+            }
+            txn.overlay
+                .put(hosts::row_key(&principal), encode_framed(&host));
+        }
     }
     Ok(())
 }

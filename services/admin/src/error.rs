@@ -92,6 +92,13 @@ pub enum Error {
     /// Writing the key bundle would replace this unrelated file.
     #[error("cannot overwrite {}: it is not a key bundle of this cluster", path_text(.0))]
     UnrelatedOutput(PathBuf),
+    /// This key bundle does not have the key of the current CA.
+    #[error(
+        "cannot update {}: the CA has been replaced since; use the bundle that the rotation wrote, or \
+         replace the CA again with `pacsvault security pki rotate-ca`",
+        path_text(.0)
+    )]
+    OutdatedBundle(PathBuf),
     /// This file is not a key bundle.
     #[error("cannot restore keys from {}: the file is corrupt or is not a key bundle", path_text(.0))]
     NotABundle(PathBuf),

@@ -20,7 +20,7 @@ use pacsvault_keys::{
 };
 use pacsvault_model::ids::ClusterId;
 use pacsvault_runtime::files::IfExists;
-use pacsvault_security::pki::HOST_CA_FILE;
+use pacsvault_security::pki::{HOST_CA_FILE, split_pem_blocks};
 use pacsvault_security::{Authority, credentials::TrustStore};
 
 use crate::{error::Error, keyring};
@@ -118,7 +118,7 @@ pub fn create(
             keyring,
             files: BTreeMap::new(),
         },
-        (previous, None) => previous?,
+        (_, None) => read_current(out, &root_key, &ca_pem)?,
     };
     let mut files = BTreeMap::from([(CA_CERTIFICATE_FILE.to_owned(), ca_pem)]);
     if path.with_file_name(CA_KEY_FILE).exists() {
@@ -170,6 +170,16 @@ pub fn create(
 pub(crate) fn read(path: &Path, root_key: &RootKey) -> Result<Bundle, Error> {
     let text = fs::read_to_string(path).map_err(|error| Error::file("read", path, error))?;
     Bundle::decrypt(&text, root_key).map_err(|_| Error::CorruptBundle(path.to_owned()))
+}
+
+/// Reads a bundle that is about to be distributed again. `ca_pem` has the CAs that the cluster trusts.
+pub(crate) fn read_current(path: &Path, root_key: &RootKey, ca_pem: &str) -> Result<Bundle, Error> {
+    let bundle = read(path, root_key)?;
+    let bundled = bundle.files.get(CA_CERTIFICATE_FILE);
+    if bundled.is_some_and(|pem| !split_pem_blocks(pem).any(|ca| ca_pem.contains(ca))) {
+        return Err(Error::OutdatedBundle(path.to_owned()));
+    }
+    Ok(bundle)
 }
 
 /// Replaces the file at `path`, and verifies that it can be decrypted.

@@ -127,13 +127,13 @@ pub async fn rotate_keys(
     bundle_path: &Path,
     on_progress: impl Fn(&[String]),
 ) -> Result<KeyRotation, Error> {
-    let (root, _) = open_root_key(client, shares)?;
+    let (root, trust) = open_root_key(client, shares)?;
     let report = client.admin().check_health().await?;
     let current = node_keyring(&report).ok_or_else(|| failed("no node has a keyring"))?;
     let generation = current.newest_generation + 1;
     let keyring = Keyring::initial(client.credentials().cluster(), &root)
         .with_generations(&root, generation)?;
-    let mut bundle = key_bundle::read(bundle_path, &root)?;
+    let mut bundle = key_bundle::read_current(bundle_path, &root, &trust.trusted)?;
     bundle
         .keyring
         .merge(keyring.clone(), report.oldest_key_generation.unwrap_or(0));

@@ -54,7 +54,8 @@ pub use self::{
     bucket::{Bucket, VersionSettings},
     catalog::{
         AUDIT_DIR, CA_FILE, CATALOG_DIR, CHECKPOINT_FILE, CLUSTER_FILE, CONFIG_FILE, Cluster,
-        HOLDS_FILE, LegalHold, POLICY_FILE, Profile, REASONS_DIR, REPORTS_FILE, RetentionDate,
+        HOLDS_FILE, HOSTS_FILE, LegalHold, POLICY_FILE, Profile, REASONS_DIR, REPORTS_FILE,
+        RetentionDate,
     },
     files::{CatalogFile, SnapshotFiles, read_json},
     identity::IdentityPage,

@@ -36,15 +36,16 @@ use pacsvault_client::{
 use pacsvault_model::{
     audit::Record,
     catalog::{
-        buckets::RESERVED_PREFIX, command::GovernanceCommand, recovery::RecoveryStep,
+        buckets::RESERVED_PREFIX, command::GovernanceCommand, hosts, recovery::RecoveryStep,
         reports::Report,
     },
     config::ClusterConfig,
     ids::{Digest, ObjectScope, VersionNumber},
     layout::NodeState,
     limits::COMMANDS_PER_ENTRY_MAX,
+    origin::Principal,
     policy::Policy,
-    wire::v1,
+    wire::v1::{self, host_command::Kind},
 };
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 use tokio::sync::mpsc;
@@ -107,6 +108,8 @@ pub struct DisasterRecovery {
     /// The number of audit records that an earlier run has already restored.
     restored_records: u64,
     reports: Vec<v1::JobReportRecord>,
+    /// The enrolled gateways, people and jobs whose names this cluster has not bound to a key.
+    hosts: Vec<v1::Host>,
     client: Client,
     snapshot: Arc<dyn SnapshotFiles>,
 }
@@ -240,7 +243,20 @@ impl DisasterRecovery {
         let has_original_keys = cluster.cluster == client.credentials().cluster().to_string();
         let identity = IdentityRecovery::open(&snapshot, has_original_keys).await?;
         let audit_root: Digest = checkpoint.root.parse().map_err(verification_error)?;
-        let (state, restored_records) = Self::fetch_state(client, audit_root).await?;
+        let request = v1::GetOverviewRequest {
+            tenant: client.config().tenant.to_string(),
+            full_policy: true,
+        };
+        let overview = client.call(request).await?;
+        let mut hosts: Vec<v1::Host> = load_json(&snapshot, metadata::HOSTS_FILE).await?;
+        let subject = |host: &v1::Host| hosts::principal(host.role(), &host.name);
+        hosts.retain(|host| {
+            let is_bound = |other| subject(other) == subject(host);
+            has_original_keys
+                && !matches!(subject(host), Some(Principal::Node(_)))
+                && !overview.hosts.iter().any(is_bound)
+        });
+        let (state, restored_records) = Self::state_of(overview, audit_root)?;
         let mut policy: v1::Policy = load_json(&snapshot, metadata::POLICY_FILE).await?;
         let former_nodes = Self::find_former_nodes(client, &cluster, &policy).await?;
         policy
@@ -278,6 +294,7 @@ impl DisasterRecovery {
             state,
             cluster,
             former_nodes,
+            hosts,
             policy,
             config,
             audit_root,
@@ -299,15 +316,10 @@ impl DisasterRecovery {
     /// Returns the progress of the recovery that `audit_root` identifies, and the number of audit
     /// records that it has restored. Fails if the cluster has other data or is being recovered from
     /// another snapshot.
-    async fn fetch_state(
-        client: &Client,
+    fn state_of(
+        overview: v1::GetOverviewResponse,
         audit_root: Digest,
     ) -> Result<(RecoveryState, u64), Error> {
-        let request = v1::GetOverviewRequest {
-            tenant: client.config().tenant.to_string(),
-            full_policy: true,
-        };
-        let overview = client.call(request).await?;
         match overview.recovery {
             Some(recovery) if recovery.root == audit_root.0[..] => {
                 let state = if recovery.ended {
@@ -515,8 +527,8 @@ impl DisasterRecovery {
         Ok(skipped_profiles)
     }
 
-    /// Reserves the numbers of deleted versions, restores the bucket settings and the configuration,
-    /// and opens the cluster with the original policy. Returns the key and the problem of each setting
+    /// Reserves the numbers of deleted versions, restores the bucket settings, the configuration and
+    /// the enrollments, and opens the cluster with the original policy. Returns the key and the problem of each setting
     /// that was omitted because it names a site or a profile that this cluster lacks.
     ///
     /// # Errors
@@ -550,6 +562,9 @@ impl DisasterRecovery {
             Ok(())
         })
         .await?;
+        // The policy grants roles to names, which a replaced key would otherwise have again.
+        let admit = |host: &v1::Host| GovernanceCommand::Host(Kind::Admit(host.clone()));
+        propose(&self.client, self.hosts.iter().map(admit)).await?;
         self.apply_steps([RecoveryStep::End(self.policy.clone())])
             .await?;
         Ok(omitted)

@@ -43,6 +43,8 @@ populate() {
   pacsvault security pki issue pki --role operator second
   pacsvault --cert pki/operator-second.pem --key pki/operator-second.key access approval approve "$(pacsvault access approval list --json | jq -r .request)"
   pacsvault access block gateway/stolen
+  pacsvault cluster host join "$(pacsvault cluster host token auditor/dpo --json | jq -r .token)" --out outside/dpo
+  pacsvault security pki issue pki --role auditor dpo && mv pki/auditor-dpo.* outside/
   pacsvault access grant ae/CT1 writer
   pacsvault security pki issue pki --role backup nightly
   pacsvault study generate study-4 --seed 4 --slices 3
@@ -120,6 +122,8 @@ compare() {
   cmp outside/custody <(head -n "$(wc -l < outside/custody)" custody)
   pacsvault security audit show --action hold | grep "asked by the court"
   pacsvault object receipt verify outside/receipts/*
+  pacsvault --cert outside/dpo/pki/auditor-dpo.pem --key outside/dpo/pki/auditor-dpo.key access whoami
+  expect_failure "another key" pacsvault --cert outside/auditor-dpo.pem --key outside/auditor-dpo.key access whoami
   expect_failure PV-UNDER-RETENTION pacsvault study delete "$(study 1)" --yes
   expect_failure PV-LEGAL-HOLD pacsvault --tenant lab object delete @results --yes
 }

@@ -196,7 +196,9 @@ def new_keys_are_used_when_every_host_has_them():
 def hosts_that_miss_a_ca_rotation_catch_up():
     kill("b2", "witness")
     wait_until("the hosts are down", lambda: is_marked_down("b2") and is_marked_down("witness"))
+    shutil.copy(ADMINISTRATION / "keys.bundle", "outdated.bundle")
     follow_under_load("operations/certificates.md", "## Rotate the CA")
+    run(f"security key rotate --bundle outdated.bundle {SHARES}", "the CA has been replaced")
     # This is the state after a crash between the first two files of an update.
     shutil.copy(ADMINISTRATION / "pki/ca.pem", config_of("b2").with_suffix(""))
     for name in ["b2", "witness"]:

@@ -87,6 +87,7 @@ impl From<Error> for Failure {
             Error::ClusterMismatch(_)
             | Error::FileTooLarge(_)
             | Error::InvalidFileName(_)
+            | Error::OutdatedBundle(_)
             | Error::UnrelatedOutput(_) => Self::usage(message),
             Error::NotABundle(_) => Self::usage(message)
                 .with_hint("specify the bundle first, followed by the recovery shares"),

@@ -2,13 +2,17 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use pacsvault_catalog::{
-    Overlay, Survivors,
+    Overlay, Survivors, hosts,
     rewind::{RecentShards, Restart, Rewind},
 };
 use pacsvault_model::{
-    catalog::{Command, Outcome, Rejection, command::JoinNode},
+    catalog::{
+        Command, Outcome, Rejection,
+        command::{GovernanceCommand, JoinNode},
+    },
     ids::{LogIndex, NodeId, Term, WallMillis},
     layout::NodeState,
+    wire::v1,
 };
 
 use crate::catalog_support::{NODES, Replica, START, join, origin, volume};
@@ -25,13 +29,32 @@ fn survivors(numbers: impl Iterator<Item = u8>, lost: &[u8]) -> Survivors {
     }
 }
 
+/// Admits the gateway `name` with a key that consists of the byte `key`.
+fn admit(replica: &mut Replica, name: &str, key: u8) {
+    let host = v1::Host {
+        name: name.to_owned(),
+        key: vec![key; 32].into(),
+        role: v1::HostRole::Gateway.into(),
+        ..Default::default()
+    };
+    let command = GovernanceCommand::Host(v1::host_command::Kind::Admit(host));
+    replica.apply_one(START, command.into());
+}
+
 /// Rewinds to the time before the nodes 6, 7 and 8 joined.
 fn rewind(survivors: &Survivors) -> Result<Replica, Rejection> {
     let mut later = Replica::with_cluster();
     for number in NODES..NODES + 3 {
         later.apply_one(START, Command::JoinNode(join(number)));
     }
-    let mut replica = Replica::with_cluster();
+    rewind_from(&later, Replica::with_cluster(), survivors)
+}
+
+fn rewind_from(
+    later: &Replica,
+    mut replica: Replica,
+    survivors: &Survivors,
+) -> Result<Replica, Rejection> {
     replica.index = later.index + 1;
     let restart = Restart {
         index: LogIndex(replica.index),
@@ -90,4 +113,17 @@ fn later_replacement_removes_its_predecessor() {
     let layout = rewind(&survivors).unwrap().machine.layout().unwrap();
     assert_eq!(layout.nodes[&id(0)].state, NodeState::Removed);
     assert_eq!(layout.nodes[&id(6)].state, NodeState::Up);
+}
+
+#[test]
+fn name_that_was_bound_again_keeps_neither_key() {
+    let [later, earlier] = [3, 2].map(|key| {
+        let mut replica = Replica::with_cluster();
+        admit(&mut replica, "kept", 1);
+        admit(&mut replica, "replaced", key);
+        replica
+    });
+    let replica = rewind_from(&later, earlier, &survivors(0..NODES, &[])).unwrap();
+    let hosts = hosts::all(&replica.state).unwrap();
+    assert_eq!(Vec::from_iter(hosts.iter().map(|host| host.key[0])), [1, 0]);
 }

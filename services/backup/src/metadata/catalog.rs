@@ -44,6 +44,8 @@ pub const CA_FILE: &str = "catalog/ca.pem";
 pub const CLUSTER_FILE: &str = "catalog/cluster.json";
 /// The file that contains a list of [`LegalHold`].
 pub const HOLDS_FILE: &str = "catalog/holds.json";
+/// The enrolled hosts, people and jobs, with the digests of their keys.
+pub const HOSTS_FILE: &str = "catalog/hosts.json";
 pub const POLICY_FILE: &str = "catalog/policy.json";
 /// The settings of the cluster configuration, including the peers.
 pub const CONFIG_FILE: &str = "catalog/config.json";
@@ -247,6 +249,7 @@ pub(crate) async fn export_catalog<E: From<RequestError>>(
     let config = pacsvault_client::cluster_config::get(client).await?;
     emit(new_file(CONFIG_FILE, pretty_json(&config.stored.settings)))?;
     emit(new_file(HOLDS_FILE, pretty_json(&holds)))?;
+    emit(new_file(HOSTS_FILE, pretty_json(&overview.hosts)))?;
     emit(new_file(POLICY_FILE, pretty_json(&policy)))?;
     reasons.into_iter().try_for_each(&mut emit)?;
     emit(new_file(REPORTS_FILE, pretty_json(&overview.reports)))
