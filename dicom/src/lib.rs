@@ -41,6 +41,7 @@
 //! - Pixel data is not decoded, and the returned text contains no control characters.
 
 pub mod ae_title;
+mod agreement;
 mod attribute;
 mod attributes;
 pub mod charset;
@@ -60,6 +61,7 @@ pub mod parser;
 pub mod part10;
 mod patient;
 pub mod pdu;
+mod person_name;
 pub mod query;
 pub mod reencode;
 pub mod rejection_note;
@@ -73,6 +75,7 @@ pub mod validation;
 pub mod vr;
 pub mod writer;
 
+pub use agreement::Agreement;
 pub use attribute::{ATTRIBUTES_BYTES_MAX, Attribute};
 pub use attributes::{
     COMPUTED, INDEXED, IndexedAttribute, Level, Vr, keyword, lookup_searchable,
@@ -83,6 +86,6 @@ pub use error::Error;
 pub use header::{FilePrefix, Header, read, read_file, read_selected, read_start};
 pub use parser::stream::STREAM_BYTES_MAX;
 pub use patient::{
-    Agreement, DEMOGRAPHIC_TAGS, Demographics, IDENTITY_TAGS, Patient, PatientId, attribute_value,
+    Comparison, DEMOGRAPHIC_TAGS, Demographics, IDENTITY_TAGS, Patient, PatientId, attribute_value,
     label_attributes, patient_label,
 };

@@ -3,12 +3,14 @@
 //! A patient is identified by the Patient ID and its issuer, which are compared exactly (`SPEC:
 //! PS3.4 §C.2.2.2.1`). The demographics only serve to detect two people under one identity.
 
-use std::{fmt, slice};
+use std::fmt;
 
 use pacsvault_proto::v1;
-use unicode_normalization::UnicodeNormalization;
 
-use crate::{attribute::Attribute, date_time::normalize_date_time, tags};
+use crate::{
+    agreement::Agreement, attribute::Attribute, date_time::normalize_date_time, person_name::Name,
+    tags,
+};
 
 /// The attributes that identify a patient.
 pub const IDENTITY_TAGS: [u32; 2] = [tags::PATIENT_ID, tags::ISSUER_OF_PATIENT_ID];
@@ -133,15 +135,53 @@ fn unescape(text: &str) -> String {
         })
 }
 
-/// How the demographics of an instance relate to those that are known for its Patient ID.
+/// The result of [`Demographics::compare`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Agreement {
-    /// No value differs.
-    Agrees,
-    /// The birth date and the sex agree, and the name differs: a changed name, or a twin.
-    OtherName,
-    /// The instance may show another person.
-    Contradicts,
+pub struct Comparison {
+    pub name: Agreement,
+    pub birth_date: Agreement,
+    pub sex: Agreement,
+    has_same_given_name: bool,
+    /// Whether the names have nothing in common, and only one side has a birth date.
+    is_unrelated: bool,
+}
+
+impl Comparison {
+    /// Returns the agreement of all values. The same sex is no evidence.
+    pub fn overall(self) -> Agreement {
+        match self.sex {
+            Agreement::Contradiction => self.sex,
+            _ => self.name.max(self.birth_date),
+        }
+    }
+
+    /// Returns whether there is evidence of the same person, and none of another.
+    pub fn agrees(self) -> bool {
+        matches!(self.overall(), Agreement::Same | Agreement::Variant)
+    }
+
+    pub fn is_contradiction(self) -> bool {
+        self.overall() == Agreement::Contradiction
+    }
+
+    /// Returns whether only the family name contradicts, as after a marriage.
+    pub fn is_new_family_name(self) -> bool {
+        self.name == Agreement::Contradiction
+            && self.has_same_given_name
+            && self.contradiction_count() == 1
+    }
+
+    /// Returns whether no single change or error explains the differences.
+    pub fn is_other_person(self) -> bool {
+        self.contradiction_count() > 1 || self.is_unrelated
+    }
+
+    fn contradiction_count(self) -> usize {
+        let values = [self.name, self.birth_date, self.sex].into_iter();
+        values
+            .filter(|value| *value == Agreement::Contradiction)
+            .count()
+    }
 }
 
 /// The name, birth date and sex of a patient, in DICOM format. An empty value is unknown.
@@ -175,87 +215,72 @@ impl Demographics {
             .collect()
     }
 
-    /// Compares each value with all values that `known` has for it. A missing value neither differs
-    /// from another nor is evidence of agreement.
-    pub fn compare(&self, known: &[Self]) -> Agreement {
-        let matches = |has_value: fn(&Self) -> bool, differs: fn(&Self, &Self) -> bool| {
-            let comparable = known
-                .iter()
-                .filter(|other| has_value(self) && has_value(other));
-            comparable.map(|other| !differs(self, other)).max()
-        };
-        let name = matches(Self::has_name, Self::has_other_name);
-        let birth_date = matches(
-            |person| !normalize_date_time(&person.birth_date).is_empty(),
-            Self::has_other_birth_date,
-        );
-        // Modalities send `O` or `U` if the sex was not entered.
-        let sex = matches(
-            |person| ["F", "M", "f", "m"].contains(&person.sex.as_str()),
-            |left, right| !left.sex.eq_ignore_ascii_case(&right.sex),
-        );
-        match [name, birth_date, sex] {
-            [Some(false), Some(true), Some(true)] => Agreement::OtherName,
-            values if values.contains(&Some(false)) => Agreement::Contradicts,
-            _ => Agreement::Agrees,
+    /// Returns these demographics with the values in `attributes`. An empty value clears one.
+    #[must_use]
+    pub fn with(&self, attributes: &[Attribute]) -> Self {
+        Self::from_attributes(&[attributes, &self.to_attributes()].concat())
+    }
+
+    /// Takes the values that are unknown from `other`.
+    pub fn complete(&mut self, other: &Self) {
+        if !self.has_name() {
+            self.name.clone_from(&other.name);
+        }
+        if self.known_birth_date().is_none() {
+            self.birth_date.clone_from(&other.birth_date);
+        }
+        if self.known_sex().is_none() && other.known_sex().is_some() {
+            self.sex.clone_from(&other.sex);
         }
     }
 
-    /// Returns whether the names, the birth dates or the sexes are known to differ.
-    pub fn conflicts_with(&self, other: &Self) -> bool {
-        self.compare(slice::from_ref(other)) != Agreement::Agrees
-    }
-
-    /// Like [`Demographics::conflicts_with`], but tolerates [`Agreement::OtherName`].
-    pub fn contradicts(&self, other: &Self) -> bool {
-        self.compare(slice::from_ref(other)) == Agreement::Contradicts
-    }
-
-    /// Returns whether both the names and the birth dates differ, which no single error explains.
-    pub fn is_other_person(&self, other: &Self) -> bool {
-        self.has_other_name(other) && self.has_other_birth_date(other)
+    /// Compares two descriptions of a patient. Every decision about an identity rests on this function.
+    pub fn compare(&self, other: &Self) -> Comparison {
+        let compare_exactly =
+            |value: fn(&Self) -> Option<String>| match value(self).zip(value(other)) {
+                None => Agreement::InsufficientEvidence,
+                Some((left, right)) if left == right => Agreement::Same,
+                Some(_) => Agreement::Contradiction,
+            };
+        let birth_date = compare_exactly(Self::known_birth_date);
+        let [left, right] = [self, other].map(|person| Name::parse(&person.name));
+        let name = left.compare(&right, birth_date == Agreement::Same);
+        Comparison {
+            name,
+            birth_date,
+            sex: compare_exactly(Self::known_sex),
+            has_same_given_name: left.has_given_name_of(&right),
+            is_unrelated: name == Agreement::Contradiction
+                && !left.shares_a_word_with(&right)
+                && self.known_birth_date().is_some() != other.known_birth_date().is_some(),
+        }
     }
 
     pub fn has_name(&self) -> bool {
         self.name.contains(char::is_alphanumeric)
     }
 
-    /// Returns whether both names are known and differ.
-    ///
-    /// Modalities differ in case, accents and punctuation, omit middle names, and do not always
-    /// separate the components. Two names are therefore the same if the words of one are among the
-    /// words of the other, or if they consist of the same letters. Only the component groups that
-    /// both names have are compared.
-    pub fn has_other_name(&self, other: &Self) -> bool {
-        self.name_groups(other).any(|(left, right)| {
-            !is_subset(&left, &right)
-                && !is_subset(&right, &left)
-                && left.concat() != right.concat()
-        })
+    /// Returns a text that is equal for the usual spellings of one name with one birth date, or `None`
+    /// if either is unknown.
+    pub fn person_key(&self) -> Option<String> {
+        let birth_date = self.known_birth_date().filter(|_| self.has_name())?;
+        Some(format!("{} {birth_date}", Name::parse(&self.name).key()))
     }
 
-    /// Like [`Demographics::has_other_name`], but an omitted word is a difference too.
-    fn has_other_full_name(&self, other: &Self) -> bool {
-        self.name_groups(other).any(|(left, right)| {
-            let has_same_words = is_subset(&left, &right) && is_subset(&right, &left);
-            !has_same_words && left.concat() != right.concat()
-        })
+    /// Returns whether the name contains all words of one of `patterns`.
+    pub fn is_placeholder(&self, patterns: &[String]) -> bool {
+        let name = Name::parse(&self.name);
+        patterns.iter().any(|pattern| name.contains(pattern))
     }
 
-    /// Returns the words of each component group that both names have.
-    fn name_groups(&self, other: &Self) -> impl Iterator<Item = (Vec<String>, Vec<String>)> {
-        self.name
-            .split('=')
-            .map(words)
-            .zip(other.name.split('=').map(words))
-            .filter(|(left, right)| !left.is_empty() && !right.is_empty())
+    fn known_birth_date(&self) -> Option<String> {
+        Some(normalize_date_time(&self.birth_date))
+            .filter(|date| date.contains(|digit| digit != '0'))
     }
 
-    /// Returns whether both birth dates are known and differ.
-    pub fn has_other_birth_date(&self, other: &Self) -> bool {
-        let left = normalize_date_time(&self.birth_date);
-        let right = normalize_date_time(&other.birth_date);
-        !left.is_empty() && !right.is_empty() && left != right
+    /// Modalities send `O` or `U` if the sex was not entered.
+    fn known_sex(&self) -> Option<String> {
+        Some(self.sex.to_ascii_uppercase()).filter(|sex| sex == "F" || sex == "M")
     }
 }
 
@@ -284,25 +309,6 @@ impl fmt::Debug for Demographics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Demographics <redacted>")
     }
-}
-
-/// Splits one component group of a name into lowercase words without accents.
-fn words(group: &str) -> Vec<String> {
-    let normalize = |word: &str| -> String {
-        word.nfkd()
-            .filter(|character| character.is_alphanumeric())
-            .flat_map(char::to_lowercase)
-            .collect()
-    };
-    group
-        .split(['^', ' ', ',', '-'])
-        .map(normalize)
-        .filter(|word| !word.is_empty())
-        .collect()
-}
-
-fn is_subset(words: &[String], others: &[String]) -> bool {
-    words.iter().all(|word| others.contains(word))
 }
 
 /// The patient of an instance.
@@ -334,12 +340,13 @@ impl Patient {
     /// If an ID is missing, the name is the only identifier and must be complete. A family name alone
     /// could belong to a relative.
     pub fn differs_from(&self, other: &Self) -> bool {
+        let comparison = self.demographics.compare(&other.demographics);
         let has_other_identity = if self.has_id() && other.has_id() {
             self.id != other.id
         } else {
-            self.demographics.has_other_full_name(&other.demographics)
+            comparison.name == Agreement::Variant
         };
-        has_other_identity || self.demographics.conflicts_with(&other.demographics)
+        has_other_identity || comparison.is_contradiction()
     }
 }
 
@@ -376,7 +383,8 @@ mod tests {
     }
 
     #[test]
-    fn demographics_conflict_only_if_known_values_differ() {
+    fn only_known_values_are_compared() {
+        use Agreement::{Contradiction, InsufficientEvidence, Same, Variant};
         let parse = |text: &str| {
             let values = Vec::from_iter(text.split('|').map(str::to_owned));
             Demographics {
@@ -385,27 +393,56 @@ mod tests {
                 sex: values[2].clone(),
             }
         };
-        let reference = parse("Müller^Anna=ミュラー^アンナ|19800214|F");
-        for (text, is_conflict) in [
-            ("MULLER^ANNA^MARIA^^|1980.02.14|O", false),
-            ("Anna Müller||", false),
-            ("||", false),
-            ("=ミュラー^アンナ||", false),
-            ("Müller^Hanna|19800214|F", true),
-            ("Müller^Anna=山田^花子|19800214|F", true),
-            ("Müller^Anna|19800215|F", true),
-            ("Müller^Anna|19800214|M", true),
+        let anna = "Müller^Anna=ミュラー^アンナ|19800214|F";
+        for (left, right, expected, is_other_person) in [
+            (anna, "Anna Muller|1980.02.14|O", Same, false),
+            (anna, "=ミュラー^アンナ||", Same, false),
+            (anna, "|00000000|F", InsufficientEvidence, false),
+            (anna, "MULLER^ANNA^MARIA^^||", Variant, false),
+            (anna, "Mueller^A||", Variant, false),
+            (anna, "Miller^Anna|19800214|", Variant, false),
+            ("Meyer^Katharina||", "MEIER^KATARINA||", Variant, false),
+            ("Weiß^John||", "Weiss^Jhon||", Variant, false),
+            (anna, "Miller^Anna||", Contradiction, false),
+            (anna, "Müller^Hanna|19800214|F", Contradiction, false),
+            (anna, "Müller^Anne|19800214|F", Contradiction, false),
+            (
+                "Roe^Baby A|20260101|",
+                "Roe^Baby B|20260101|",
+                Contradiction,
+                false,
+            ),
+            (
+                "Roe^Twin II|20260101|",
+                "Roe^Twin I|20260101|",
+                Contradiction,
+                false,
+            ),
+            (
+                "Trauma1001^X|19000101|",
+                "Trauma1002^X|19000101|",
+                Contradiction,
+                false,
+            ),
+            (
+                anna,
+                "Müller^Anna=山田^花子|19800214|F",
+                Contradiction,
+                false,
+            ),
+            (anna, "Müller^Anna|19800215|F", Contradiction, false),
+            (anna, "Müller^Anna|19800214|M", Contradiction, false),
+            (anna, "Müller^Tom|19800214|M", Contradiction, true),
+            (anna, "Smith^Anna|19600214|F", Contradiction, true),
+            (anna, "Baker^Bob||", Contradiction, true),
         ] {
-            assert_eq!(
-                reference.conflicts_with(&parse(text)),
-                is_conflict,
-                "{text}"
-            );
-            assert_eq!(
-                parse(text).conflicts_with(&reference),
-                is_conflict,
-                "{text}"
-            );
+            for comparison in [
+                parse(left).compare(&parse(right)),
+                parse(right).compare(&parse(left)),
+            ] {
+                let found = (comparison.overall(), comparison.is_other_person());
+                assert_eq!(found, (expected, is_other_person), "{left} {right}");
+            }
         }
     }
 }

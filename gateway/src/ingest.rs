@@ -43,6 +43,7 @@ pub async fn ingest(
     let peer = options.peer;
     let settings = v1::SenderSettings {
         default_issuer: options.default_issuer.to_owned(),
+        replaced_issuers: peer.replaced_issuers.clone(),
         profile: peer
             .profile
             .as_ref()

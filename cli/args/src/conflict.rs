@@ -22,9 +22,9 @@ pub enum Conflict {
     },
     /// Close a conflict because the data is correct
     ///
-    /// Accepting a conflict changes no study, and cannot be undone. Accept it only if the studies
-    /// belong to one person, because the conflict then no longer prevents a merge or an erasure. New
-    /// evidence opens a new conflict.
+    /// Accept a conflict only if its studies show that patient: disputed instances then receive the
+    /// patient's updates, follow merges and can be erased with the patient. New evidence opens a new
+    /// conflict.
     ///
     /// For pending versions, --use selects the content that readers receive. The other content stays
     /// stored.

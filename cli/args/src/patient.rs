@@ -28,8 +28,7 @@ pub enum Patient {
     /// presented with the ID, issuer, name, birth date and sex of the target patient. Legal holds,
     /// erasures and access reports then cover the studies of both. Stored files are not modified.
     ///
-    /// Neither patient needs to have studies. A patient ID that several issuers or several people
-    /// use is rejected.
+    /// Neither patient needs to have studies. Instances that are in a conflict stay where they are.
     #[command(after_help = examples(&[
         ("Compare the two patients", "pacsvault patient merge TEMP-17 4711"),
         ("Merge a temporary ID into the permanent one", "pacsvault patient merge TEMP-17 4711 --yes"),
@@ -129,8 +128,8 @@ pub struct Merge {
     /// Surviving patient, as ID or ID@ISSUER
     #[arg(value_name = "TARGET")]
     pub into: String,
-    /// PatientName, PatientBirthDate or PatientSex for the studies of SOURCE [default: the values
-    /// in the latest study of TARGET]
+    /// PatientName, PatientBirthDate or PatientSex for the studies of SOURCE [default: those of
+    /// TARGET]
     #[arg(value_name = "ATTRIBUTE=VALUE", conflicts_with = "undo")]
     pub values: Vec<String>,
     /// Undo an earlier merge of SOURCE into TARGET
@@ -165,6 +164,9 @@ pub struct PatientChange {
     /// Reason, which is stored encrypted
     #[arg(long, value_name = "TEXT")]
     pub reason: Option<String>,
+    /// Continue although the images have another name, birth date or sex than the patient
+    #[arg(long)]
+    pub force: bool,
     /// Make the change. Without this flag, the command only shows the patients
     #[arg(long)]
     pub yes: bool,

@@ -120,13 +120,13 @@ pub enum Study {
     /// instances that the study has now.
     ///
     /// Changing PatientID or IssuerOfPatientID assigns the study to another patient, and removes all
-    /// attributes of the original patient. If the archive has studies of the new patient, the name,
-    /// birth date and sex are copied from them, and any values that you specify must agree.
+    /// attributes of the original patient. If the archive knows the new patient, the study receives
+    /// that patient's name, birth date and sex. If they differ, specify them too, or add `--force`.
     #[command(after_help = examples(&[
         ("List the corrections of a study", "pacsvault study correct 1.2.840.1"),
         (
-            "Assign a study to a patient who has other studies",
-            "pacsvault study correct 1.2.840.1 PatientID=4711 --reason 'wrong worklist entry'",
+            "Assign a study to another patient whom the archive knows",
+            "pacsvault study correct 1.2.840.1 PatientID=4711 --force --reason 'wrong worklist entry'",
         ),
         (
             "Assign a study to a new patient",
@@ -191,6 +191,9 @@ pub enum Study {
         /// Study Instance UID of the study that receives the instances
         #[arg(value_name = "TARGET", value_parser = parse_study)]
         target: Uid,
+        /// Continue although the images have another name, birth date or sex than the patient
+        #[arg(long)]
+        force: bool,
         /// Move the instances. Without this flag, the command only shows the plan
         #[arg(long)]
         yes: bool,
@@ -290,6 +293,9 @@ pub struct StudyImport {
     /// Keep the patient IDs, and assign this issuer to those that have none
     #[arg(long, value_name = "ISSUER", group = "identity", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub issuer: Option<String>,
+    /// Continue although the images have another name, birth date or sex than the patient
+    #[arg(long)]
+    pub force: bool,
     /// Store the files. Without this flag, the command only shows the plan
     #[arg(long, requires = "identity")]
     pub yes: bool,
@@ -437,6 +443,9 @@ pub struct Correct {
         conflicts_with = "revert_to"
     )]
     pub original_patients: Vec<String>,
+    /// Continue although the images have another name, birth date or sex than the patient
+    #[arg(long)]
+    pub force: bool,
     /// Return to the values after correction number N, or to the original values if N is 0
     #[arg(long, value_name = "N", conflicts_with = "values")]
     pub revert_to: Option<u32>,

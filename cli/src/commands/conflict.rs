@@ -2,7 +2,7 @@
 
 use pacsvault_cli_args::{Conflict, Keep};
 use pacsvault_client::curation::{
-    conflicts::{Acceptance, find, meaning},
+    conflicts::{Acceptance, find, meaning, statements_title},
     patient::{summary_of, with_patient, with_patients},
     pending,
 };
@@ -101,6 +101,10 @@ fn print_conflict(out: Output, conflict: &v1::Conflict, pending: &[CommittedVers
             &summary_of(Patient::from_attributes(version.attributes()).as_ref()),
         )
     });
+    let statement_rows = conflict
+        .statements
+        .iter()
+        .map(|patient| with_patient(json!({}), patient));
     let unknown = [v1::PatientSummary::default()];
     let mut rows = Vec::new();
     for study in &conflict.studies {
@@ -116,6 +120,7 @@ fn print_conflict(out: Output, conflict: &v1::Conflict, pending: &[CommittedVers
         let to_json = |(cause, command)| json!({"cause": cause, "command": command});
         let mut report = summary_row(conflict);
         report["studies"] = rows.into();
+        report["statements"] = statement_rows.collect();
         report["pending_versions"] = pending_rows.collect();
         report["remedies"] = remedies(conflict).into_iter().map(to_json).collect();
         return out.print_json(&report);
@@ -132,6 +137,14 @@ fn print_conflict(out: Output, conflict: &v1::Conflict, pending: &[CommittedVers
         &["study", "patient", "name", "birth_date", "sex"],
         rows,
     );
+    if !conflict.statements.is_empty() {
+        out.print_line(format!("\n{}:", statements_title(conflict.kind())));
+        print_records(
+            out,
+            &["patient", "name", "birth_date", "sex"],
+            statement_rows,
+        );
+    }
     if !pending.is_empty() {
         out.print_line("");
         print_records(
@@ -173,7 +186,9 @@ fn remedies(conflict: &v1::Conflict) -> Vec<(&'static str, String)> {
             "the current versions are correct",
             format!("{accept} --use current"),
         ));
-    } else {
+    } else if conflict.kind() == ConflictKind::Demographics {
+        remedies.push(("the images do show this patient", accept));
+    } else if conflict.kind() != ConflictKind::Merge {
         remedies.push(("the data is correct as it is", accept));
     }
     remedies
@@ -213,19 +228,29 @@ fn corrections(kind: ConflictKind) -> &'static [(&'static str, &'static str)] {
                 "the name has changed, or one value was mistyped",
                 "pacsvault patient update ID PatientName=NAME",
             ),
+        ],
+        ConflictKind::Merge => &[
             (
-                "it is one person, but both the name and the birth date of a study are wrong",
-                "pacsvault study correct STUDY_UID PatientName=NAME PatientBirthDate=DATE --reason TEXT",
+                "the merge was wrong (then check the studies of TARGET since the merge)",
+                "pacsvault patient merge SOURCE TARGET --undo",
+            ),
+            (
+                "the ID now belongs to another person (for each earlier study; then undo the merge, and make any waiting one)",
+                "pacsvault study correct STUDY_UID PatientID=TARGET --reason TEXT",
+            ),
+            (
+                "both IDs still belong to the same person",
+                "pacsvault patient merge SOURCE TARGET",
             ),
         ],
-        ConflictKind::Name => &[
+        ConflictKind::OtherId => &[
             (
-                "the name has changed or is spelled differently",
-                "pacsvault patient update ID PatientName=NAME",
+                "the ID was mistyped",
+                "pacsvault study correct STUDY_UID PatientID=ID --reason TEXT",
             ),
             (
-                "a study belongs to another person, such as a twin",
-                "pacsvault study correct STUDY_UID PatientID=ID --reason TEXT",
+                "both IDs belong to the same person",
+                "pacsvault patient merge SOURCE TARGET",
             ),
         ],
         ConflictKind::PendingVersion => &[(

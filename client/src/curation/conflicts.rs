@@ -1,10 +1,11 @@
 //! Finds and closes the conflicts in the review queue.
 
+use pacsvault_dicom::Demographics;
 use pacsvault_model::{
     catalog::{CommittedVersion, identity::ConflictId},
     wire::{
         copy_bytes,
-        v1::{self, ConflictKind},
+        v1::{self, ConflictKind, change_patient_request::Change},
     },
 };
 use pacsvault_ports::peer::RequestError;
@@ -39,10 +40,13 @@ pub fn meaning(kind: ConflictKind) -> &'static str {
     match kind {
         ConflictKind::MixedStudy => "One study contains instances of several patients.",
         ConflictKind::Demographics => {
-            "Instances with the same patient ID have different names, birth dates or sexes."
+            "Instances have another name, birth date or sex than their patient. They keep their own values."
         }
-        ConflictKind::Name => {
-            "Instances with the same patient ID, birth date and sex have different names."
+        ConflictKind::Merge => {
+            "The hospital information system has contradicted a merge. New studies stay under the retired ID."
+        }
+        ConflictKind::OtherId => {
+            "Instances have the name and birth date of a patient with another ID or issuer."
         }
         ConflictKind::PendingVersion => {
             "Instances were sent again with other content. Readers still receive the current versions."
@@ -54,6 +58,15 @@ pub fn meaning(kind: ConflictKind) -> &'static str {
         ConflictKind::Unspecified => {
             "This version of pacsvault does not know this type of conflict."
         }
+    }
+}
+
+/// Returns the heading for the statements of a conflict.
+pub fn statements_title(kind: ConflictKind) -> &'static str {
+    if kind == ConflictKind::Merge {
+        "Waiting messages"
+    } else {
+        "Patient on record"
     }
 }
 
@@ -85,6 +98,11 @@ impl Acceptance {
                  patient conflict show {id}` to see the choices"
             )));
         }
+        if conflict.kind() == ConflictKind::Merge {
+            return Err(usage(format!(
+                "undo or repeat the merge instead; run `pacsvault patient conflict show {id}` to see the choices"
+            )));
+        }
         let pending_versions = pending::versions(client, &conflict).await?;
         let uses_pending = uses_pending == Some(true);
         let mut warnings = Vec::new();
@@ -114,6 +132,9 @@ impl Acceptance {
         client: &Client,
         on_promoted: impl Fn(),
     ) -> Result<(), RequestError> {
+        if self.conflict.kind() == ConflictKind::Demographics {
+            return self.confirm_patients(client).await;
+        }
         if self.uses_pending {
             for version in &self.pending_versions {
                 pending::promote(client, version).await?;
@@ -124,5 +145,32 @@ impl Acceptance {
             .patients()
             .accept_conflict(&client.config().tenant, self.id)
             .await
+    }
+
+    async fn confirm_patients(&self, client: &Client) -> Result<(), RequestError> {
+        for patient in &self.conflict.disputed {
+            let values = Demographics::from(patient).to_attributes();
+            if values.iter().all(|value| value.value.is_empty())
+                && self
+                    .conflict
+                    .statements
+                    .iter()
+                    .all(|statement| statement.name.is_empty())
+            {
+                return Err(usage(
+                    "confirming a patient also requires the `reader` role",
+                ));
+            }
+            let request = v1::ChangePatientRequest {
+                tenant: client.config().tenant.to_string(),
+                patient: patient.patient.clone(),
+                change: Some(Change::Confirm(true)),
+                demographics: values.iter().map(Into::into).collect(),
+                reason: format!("conflict {} accepted", self.id),
+                ..Default::default()
+            };
+            client.patients().change(request).await?;
+        }
+        Ok(())
     }
 }

@@ -3,8 +3,8 @@
 //! # Invariants
 //!
 //! - A correction that changes the patient keeps no demographics from an earlier correction, and
-//!   receives those of the target patient's other studies.
-//! - Entered demographics must agree with those studies. This check detects a mistyped Patient ID.
+//!   receives those of the target patient.
+//! - Entered demographics must agree with that patient. This check detects a mistyped Patient ID.
 //! - The issuer is never guessed, because two issuers can use one ID for different people.
 
 use std::collections::BTreeSet;
@@ -27,7 +27,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{ErrorCode, RequestError};
 
-use super::{not_found, patient::parse_values, rejected, usage};
+use super::{assignment::Assignment, not_found, patient::parse_values, rejected, usage};
 use crate::client::Client;
 
 /// A study that is about to be corrected.
@@ -40,6 +40,8 @@ pub struct NewCorrection {
     /// The tag, the current value and the new value of each attribute that changes.
     pub changes: BTreeSet<(u32, String, String)>,
     pub warning: Option<&'static str>,
+    /// The differences from the new patient, other than those that the entered values resolve.
+    pub assignment: Assignment,
 }
 
 impl CorrectableStudy {
@@ -175,9 +177,17 @@ impl CorrectableStudy {
                 IDENTITY_TAGS.contains(&attribute.tag) || !describes_patient(attribute.tag)
             });
         }
+        let mut assignment = Assignment::default();
         if let Some(target) = new_identity(&current, values)? {
             let known = known_demographics(client, &target, values).await?;
-            let mut known = known.unwrap_or_default().to_attributes();
+            let presented = current
+                .iter()
+                .map(|own| view.with_patient_rule(own.clone()));
+            assignment = Assignment::new(
+                presented.map(|own| Demographics::from_attributes(&own).with(values)),
+                &known,
+            );
+            let mut known = known.last().cloned().unwrap_or_default().to_attributes();
             known.retain(|attribute| !attribute.value.is_empty());
             overwrite(&mut attributes, &known);
         } else {
@@ -212,6 +222,7 @@ impl CorrectableStudy {
         Ok(NewCorrection {
             attributes,
             changes,
+            assignment,
             warning: removes_name.then_some(
                 "the correction leaves the study without a patient name; to add the demographics, \
                  correct PatientName, PatientBirthDate and PatientSex",
@@ -346,16 +357,15 @@ fn new_identity(
 }
 
 /// Returns the values with which a correction assigns instances to the patient `label`, who has the
-/// `received` demographics unless the archive knows others.
+/// `received` demographics unless the archive knows others, and how those differ.
 ///
 /// # Errors
-/// Returns `PV-NOT-FOUND` if `label` has no issuer and is unknown, and `PV-AMBIGUOUS-PATIENT` if the
-/// patient appears to be another person.
+/// Returns `PV-NOT-FOUND` if `label` has no issuer and is unknown.
 pub(super) async fn assignment(
     client: &Client,
     label: &str,
     received: &Demographics,
-) -> Result<Vec<Attribute>, RequestError> {
+) -> Result<(Vec<Attribute>, Assignment), RequestError> {
     let description = client
         .patients()
         .describe(&client.config().tenant, label)
@@ -365,30 +375,18 @@ pub(super) async fn assignment(
     let message = "no patient has this ID; for a patient without studies, specify ID@ISSUER";
     let target = target.ok_or_else(|| not_found(message.to_owned()))?;
     let mut values = target.to_attributes();
-    let known = known_demographics(client, &target, &values)
-        .await?
-        .unwrap_or_else(|| received.clone());
-    if known.is_other_person(received) {
-        return Err(rejected(
-            ErrorCode::AmbiguousPatient,
-            "cannot assign the files to this patient, who has another name and birth date; check the ID with `pacsvault patient show`",
-        ));
-    }
-    values.extend(
-        known
-            .to_attributes()
-            .into_iter()
-            .filter(|value| !value.value.is_empty()),
-    );
-    Ok(values)
+    let known = known_demographics(client, &target, &values).await?;
+    let attributes = known.last().unwrap_or(received).to_attributes().into_iter();
+    values.extend(attributes.filter(|value| !value.value.is_empty()));
+    Ok((values, Assignment::new([received.clone()], &known)))
 }
 
-/// Returns the demographics of `target`, or `None` if the archive has no study of that patient.
+/// Returns the statements about `target`, of which the last one is current.
 async fn known_demographics(
     client: &Client,
     target: &PatientId,
     values: &[Attribute],
-) -> Result<Option<Demographics>, RequestError> {
+) -> Result<Vec<Demographics>, RequestError> {
     let tenant = &client.config().tenant;
     let label = target.exact_label();
     let description = client.patients().describe(tenant, &label).await?;
@@ -409,81 +407,34 @@ async fn known_demographics(
             ));
         }
     }
-    // A merged patient is presented with the demographics of the survivor. They must not be stored in
-    // the correction, because the merge can be undone.
-    let known = if description.survivor == description.patient {
-        Vec::from_iter(description.presented.iter().map(Demographics::from))
-    } else {
-        let received = description.received.iter();
-        let own = received.filter(|summary| summary.patient == description.patient);
-        Vec::from_iter(own.map(Demographics::from))
-    };
-    choose_demographics(known, &Demographics::from_attributes(values))
+    let entered = Demographics::from_attributes(values);
+    let known = Vec::from_iter(description.statements.iter().map(Demographics::from));
+    if known
+        .last()
+        .is_none_or(|current| !current.compare(&entered).is_contradiction())
+    {
+        return Ok(known);
+    }
+    // The first study of an ID can be the one that is misfiled.
+    let mut presented = description.presented.iter().map(Demographics::from);
+    let other = presented.find(|other| other.compare(&entered).agrees());
+    other.map(|other| vec![other]).ok_or_else(|| {
+        rejected(
+            ErrorCode::AmbiguousPatient,
+            "cannot assign the study to this patient ID: the ID belongs to a patient with another \
+             name, birth date or sex; check it with `pacsvault patient show`, and change outdated \
+             demographics with `pacsvault patient update`",
+        )
+    })
 }
 
 fn is_known(description: &v1::PatientDescription) -> bool {
     !description.studies.is_empty() || !description.history.is_empty()
 }
 
-/// Returns the most complete of the `known` demographics that agree with the `entered` ones.
-fn choose_demographics(
-    mut known: Vec<Demographics>,
-    entered: &Demographics,
-) -> Result<Option<Demographics>, RequestError> {
-    if known.is_empty() {
-        return Ok(None);
-    }
-    known.retain(|candidate| !candidate.conflicts_with(entered));
-    if known.is_empty() {
-        return Err(rejected(
-            ErrorCode::AmbiguousPatient,
-            "cannot assign the study to this patient ID: the ID belongs to a patient with another \
-             name, birth date or sex; check it with `pacsvault patient show`, and change outdated \
-             demographics with `pacsvault patient update`",
-        ));
-    }
-    let has_conflict = known
-        .iter()
-        .any(|left| known.iter().any(|right| left.conflicts_with(right)));
-    if has_conflict {
-        return Err(rejected(
-            ErrorCode::AmbiguousPatient,
-            "cannot determine the demographics of the new patient, because the studies with this \
-             ID disagree; specify PatientName, PatientBirthDate and PatientSex",
-        ));
-    }
-    Ok(known
-        .into_iter()
-        .max_by_key(|known| (known.birth_date.len(), known.name.len(), known.sex.len())))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn person(name: &str, birth_date: &str) -> Demographics {
-        Demographics {
-            name: name.to_owned(),
-            birth_date: birth_date.to_owned(),
-            sex: String::new(),
-        }
-    }
-
-    #[test]
-    fn demographics_are_copied_only_from_one_matching_person() {
-        let jane = person("Doe^Jane", "19800214");
-        let john = person("Roe^John", "19500101");
-        let choose = |known: &[&Demographics], entered_name: &str| {
-            let known = known.iter().copied().cloned().collect();
-            choose_demographics(known, &person(entered_name, "")).ok()
-        };
-        let found = Some(Some(jane.clone()));
-        assert_eq!(choose(&[], "Doe^Jane"), Some(None));
-        assert_eq!(choose(&[&jane, &person("DOE^JANE", "")], ""), found);
-        assert_eq!(choose(&[&jane, &john], "Doe^Jane"), found);
-        assert_eq!(choose(&[&jane, &john], ""), None);
-        assert_eq!(choose(&[&john], "Doe^Jane"), None);
-    }
 
     #[test]
     fn later_correction_must_cover_the_same_original_patients() {

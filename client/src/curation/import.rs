@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pacsvault_dicom::{Attribute, Patient, PatientId, attribute_value, tags};
+use pacsvault_dicom::{Attribute, Demographics, Patient, PatientId, attribute_value, tags};
 use pacsvault_model::{
     config::check_issuer, ids::Uid, limits::LIST_ROWS_MAX, study_view::assign_issuer,
 };
@@ -10,6 +10,7 @@ use pacsvault_ports::peer::{ErrorCode, Find, FindLevel, Freshness, RequestError}
 use serde_json::{Value, json};
 
 use super::{
+    assignment::Assignment,
     correction::assignment,
     patient::{patient_text, summary_of, with_patient},
     rejected, usage,
@@ -84,7 +85,10 @@ impl Import {
             {
                 namesakes = patients_with_id(client, &id.id).await?;
                 has_collision |= namesakes.iter().any(|other| {
-                    other.id.as_ref() == Some(id) && other.demographics.contradicts(demographics)
+                    let comparison = other.demographics.compare(demographics);
+                    other.id.as_ref() == Some(id)
+                        && comparison.is_contradiction()
+                        && !comparison.is_new_family_name()
                 });
             }
             let describe = |other| patient_text(&summary_of(Some(other)));
@@ -125,15 +129,16 @@ impl Import {
         ))
     }
 
-    /// Returns the attributes with which [`Self::assign`] gives the files to the patient `label`.
+    /// Returns the attributes with which [`Self::assign`] gives the files to the patient `label`, and
+    /// how the files differ from that patient.
     ///
     /// # Errors
-    /// Returns `PV-AMBIGUOUS-PATIENT` if the files show several people or another person.
+    /// Returns `PV-AMBIGUOUS-PATIENT` if the files show several people.
     pub async fn local_patient(
         &self,
         client: &Client,
         label: &str,
-    ) -> Result<Vec<Attribute>, RequestError> {
+    ) -> Result<(Vec<Attribute>, Assignment), RequestError> {
         let patients = Vec::from_iter(
             self.contents
                 .keys()
@@ -149,16 +154,16 @@ impl Import {
                  files of each patient separately",
             ));
         }
-        let received = patients
-            .first()
-            .map(|patient| patient.demographics.clone())
-            .unwrap_or_default();
-        let values = assignment(client, label, &received).await?;
+        let mut received = Demographics::default();
+        for patient in &patients {
+            received.complete(&patient.demographics);
+        }
+        let (values, assignment) = assignment(client, label, &received).await?;
         let target = Patient::from_attributes(&values);
         for (study, _) in self.contents.keys() {
             self.check_owner(study, target.as_ref())?;
         }
-        Ok(values)
+        Ok((values, assignment))
     }
 
     fn check_owner(&self, study: &Uid, patient: Option<&Patient>) -> Result<(), RequestError> {

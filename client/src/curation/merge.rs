@@ -5,7 +5,10 @@ use pacsvault_model::wire::v1::{self, change_patient_request::Change};
 use pacsvault_ports::peer::RequestError;
 use serde_json::Value;
 
-use super::patient::{label_text, plan_rows};
+use super::{
+    assignment::Assignment,
+    patient::{label_text, plan_rows},
+};
 use crate::client::Client;
 
 /// A validated merge or its reversal.
@@ -13,6 +16,7 @@ pub struct MergePlan {
     /// The source and the target, as described by [`plan_rows`].
     pub rows: Vec<Value>,
     pub warnings: Vec<&'static str>,
+    pub assignment: Assignment,
     /// Whether executing the plan changes anything.
     pub is_needed: bool,
     request: v1::ChangePatientRequest,
@@ -54,19 +58,22 @@ impl MergePlan {
         let mut rows = plan_rows("source", &source, source_demographics);
         rows.extend(plan_rows("target", &target, &target.presented));
         let mut warnings = Vec::new();
-        if !is_undo && has_other_birth_date(&source, &target) {
-            warnings.push("the birth dates differ; check that both IDs belong to one person");
-        }
-        if !is_undo
-            && request.demographics.is_empty()
-            && target.studies.is_empty()
-            && !source.studies.is_empty()
-        {
+        let values = Vec::from_iter(request.demographics.iter().cloned().map(Into::into));
+        let mut statements = Vec::from_iter(target.statements.iter().map(Demographics::from));
+        let current = statements.pop();
+        if !is_undo && current.is_none() && values.is_empty() && !source.studies.is_empty() {
             warnings.push(
-                "the target has no studies, so the source keeps its name, birth date and sex; to \
+                "the target is unknown, so the source keeps its name, birth date and sex; to \
                  change them, run `pacsvault patient update` afterward",
             );
         }
+        statements.push(current.unwrap_or_default().with(&values));
+        let own = source
+            .statements
+            .last()
+            .filter(|_| !is_undo && plan.changed);
+        let mut assignment = Assignment::new(own.map(Demographics::from), &statements);
+        assignment.is_contradiction &= !source.is_unidentified;
         Ok(Self {
             rows,
             warnings,
@@ -76,14 +83,17 @@ impl MergePlan {
                 patient: plan.patient,
                 change: change(&plan.target),
                 dry_run: false,
+                overrides_contradiction: assignment.is_contradiction,
                 ..request
             },
+            assignment,
             target: plan.target,
             is_undo,
         })
     }
 
-    /// Makes the change if it is needed, and returns a sentence that describes the result.
+    /// Makes the change if it is needed, and returns a sentence that describes the result. The caller must
+    /// have obtained any override that the assignment needs.
     ///
     /// # Errors
     /// See [`Patients::change`](crate::patients::Patients::change).
@@ -101,11 +111,4 @@ impl MergePlan {
             format!("Merged patient {source} into {target}.")
         })
     }
-}
-
-fn has_other_birth_date(source: &v1::PatientDescription, target: &v1::PatientDescription) -> bool {
-    source.presented.iter().map(Demographics::from).any(|own| {
-        let mut others = target.presented.iter().map(Demographics::from);
-        others.any(|other| own.has_other_birth_date(&other))
-    })
 }

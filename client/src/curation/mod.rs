@@ -1,6 +1,7 @@
 //! The procedures with which a person puts studies under the right patient. Each has a plan that the
 //! person can review before anything changes.
 
+pub mod assignment;
 pub mod conflicts;
 pub mod correction;
 pub mod import;

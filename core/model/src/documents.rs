@@ -19,6 +19,9 @@ pub const CORRECTION: &str = "application/vnd.pacsvault.correction";
 /// The media type of a DICOM file that was sent with the UID of a stored instance and other content. A
 /// study has one such document for each instance and sender.
 pub const PENDING_VERSION: &str = "application/vnd.pacsvault.pending-version";
+/// The media type of a DICOM file that differs from a stored instance only in added private elements,
+/// or in patient attributes that a message explains.
+pub const INSTANCE_COPY: &str = "application/vnd.pacsvault.instance-copy";
 /// A tag that DICOM does not define. Among the catalog attributes of an instance, it indicates that
 /// the Issuer of Patient ID is the default of the sender and is not in the stored file.
 pub const ISSUER_IS_ASSIGNED: u32 = 0x0010_fffe;
@@ -42,8 +45,9 @@ pub fn is_correction(version: &CommittedVersion) -> bool {
     version.commit.media_type == CORRECTION
 }
 
-pub fn is_pending_version(version: &CommittedVersion) -> bool {
-    version.commit.media_type == PENDING_VERSION
+/// Returns whether `version` is a pending version or a copy of an instance.
+pub fn is_alternative(version: &CommittedVersion) -> bool {
+    [PENDING_VERSION, INSTANCE_COPY].contains(&version.commit.media_type.as_str())
 }
 
 /// Returns the ID under which the decision about a pending version is recorded.

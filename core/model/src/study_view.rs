@@ -11,13 +11,13 @@
 //!   patient in the Patient module or the Patient Study module.
 //! - A merge or a demographic update describes the same person, so it changes only the attributes
 //!   that it names, and removes an age that no longer fits the birth date.
-//! - A correction applies only to the instances that it names, and a rule only to those that do not
-//!   contradict it.
+//! - A correction applies only to the instances that it names, and a rule only to those that it
+//!   confirms.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use pacsvault_dicom::{
-    Agreement, DEMOGRAPHIC_TAGS, Demographics, IDENTITY_TAGS, PatientId, attribute_value,
+    Comparison, DEMOGRAPHIC_TAGS, Demographics, IDENTITY_TAGS, Patient, PatientId, attribute_value,
     correction::applicable_to_instance,
     edit::{Edit, Reason, describes_patient},
     tags,
@@ -25,7 +25,7 @@ use pacsvault_dicom::{
 
 use crate::{
     catalog::{CommittedVersion, command::Attribute, identity::conflict_kind_name},
-    documents::{ISSUER_IS_ASSIGNED, is_pending_version},
+    documents::{ISSUER_IS_ASSIGNED, is_alternative},
     encoding::v1,
     ids::{Uid, WallMillis},
 };
@@ -39,21 +39,37 @@ pub struct PatientRule {
     /// The attributes to replace. An empty value clears an attribute.
     pub attributes: Vec<Attribute>,
     pub changed_at: WallMillis,
-    /// The demographics of the person whom the rule describes. The list is empty if the patient was merged
-    /// before having a study.
-    pub known: Vec<Demographics>,
+    /// The demographics to which the rule applies.
+    pub confirmed: Vec<Demographics>,
+    /// The demographics that the patient once had, but that are now those of another person.
+    pub unconfirmed: Vec<Demographics>,
 }
 
 impl PatientRule {
-    /// Applies the rule to the attributes of an instance, as far as they agree with it.
-    pub fn apply(&self, attributes: &mut Vec<Attribute>) {
-        let mut values = self.attributes.clone();
-        match Demographics::from_attributes(attributes).compare(&self.known) {
-            Agreement::Agrees => {}
-            Agreement::OtherName => values.retain(|value| value.tag != tags::PATIENT_NAME),
-            Agreement::Contradicts => values.clear(),
+    /// Returns whether an instance with the demographics `received` is known to show this patient, or
+    /// cannot be distinguished from the patient's instances.
+    pub fn confirms(&self, received: &Demographics) -> bool {
+        let mut comparisons = self.confirmed.iter().map(|known| received.compare(known));
+        if self.confirmed.contains(received) {
+            true
+        } else if comparisons.clone().any(Comparison::agrees) {
+            !self.has_replaced(received)
+        } else {
+            self.unconfirmed.is_empty() && !comparisons.any(Comparison::is_contradiction)
         }
-        replace(attributes, &values);
+    }
+
+    /// Returns whether `received` agrees with a statement that another person's has replaced.
+    pub fn has_replaced(&self, received: &Demographics) -> bool {
+        let mut statements = self.unconfirmed.iter();
+        statements.any(|former| received.compare(former).agrees())
+    }
+
+    /// Applies the rule to the attributes of an instance, if it confirms them.
+    pub fn apply(&self, attributes: &mut Vec<Attribute>) {
+        if self.confirms(&Demographics::from_attributes(attributes)) {
+            replace(attributes, &self.attributes);
+        }
     }
 }
 
@@ -79,8 +95,7 @@ impl StudyView {
     /// Returns whether `version` is an instance or a pending version that other systems must not see.
     pub fn hides(&self, version: &CommittedVersion) -> bool {
         let instance = version.commit.key.instance();
-        instance.is_some_and(|instance| self.hidden.contains(instance))
-            || is_pending_version(version)
+        instance.is_some_and(|instance| self.hidden.contains(instance)) || is_alternative(version)
     }
 
     /// Returns the text that tells a reader about the open conflicts, if there are any.
@@ -114,6 +129,20 @@ impl StudyView {
             rule.apply(&mut corrected);
         }
         corrected
+    }
+
+    /// Returns whether the recorded statements and merges explain why `file` names its patient
+    /// differently than the instance with the attributes `stored`.
+    pub fn explains(&self, file: &[Attribute], stored: &[Attribute]) -> bool {
+        let survivor = |attributes: &[Attribute]| {
+            self.rule_for(attributes)
+                .filter(|rule| rule.confirms(&Demographics::from_attributes(attributes)))?;
+            PatientId::from_attributes(&self.with_patient_rule(attributes.to_vec()))
+        };
+        let expected = survivor(&self.corrected_attributes(stored));
+        Patient::from_attributes(file) != Patient::from_attributes(stored)
+            && expected.is_some()
+            && survivor(file) == expected
     }
 
     /// Returns the changes to make to the stored file of `version`, or `None` if the file is sent
@@ -231,7 +260,8 @@ impl From<&StudyView> for v1::StudyView {
             patient: patient.exact_label(),
             attributes: encode(&rule.attributes),
             changed_millis: rule.changed_at.0,
-            known: rule.known.iter().cloned().map(Into::into).collect(),
+            confirmed: rule.confirmed.iter().cloned().map(Into::into).collect(),
+            unconfirmed: rule.unconfirmed.iter().cloned().map(Into::into).collect(),
         };
         Self {
             correction: encode(&view.correction),
@@ -261,7 +291,8 @@ impl From<v1::StudyView> for StudyView {
             let rule = PatientRule {
                 attributes: decode(rule.attributes),
                 changed_at: WallMillis(rule.changed_millis),
-                known: rule.known.iter().map(Into::into).collect(),
+                confirmed: rule.confirmed.iter().map(Into::into).collect(),
+                unconfirmed: rule.unconfirmed.iter().map(Into::into).collect(),
             };
             Some((patient, rule))
         };
@@ -328,8 +359,7 @@ mod tests {
     fn rule_applies_to_the_corrected_patient() {
         let rule = |id| PatientRule {
             attributes: attribute_list(&[(tags::PATIENT_ID, id)]),
-            changed_at: WallMillis(0),
-            known: Vec::new(),
+            ..PatientRule::default()
         };
         let patient = |label| PatientId::parse(label).expect("the ID is not empty");
         let view = StudyView {

@@ -25,7 +25,7 @@ use pacsvault_coordinator::{
 };
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
-    documents::is_pending_version,
+    documents::is_alternative,
     ids::{Digest, LogIndex, ObjectKey, ObjectScope, Tenant, Uid},
     layout::{
         DurabilityTarget, Failures, Layout,
@@ -92,7 +92,7 @@ impl ArchiveService {
         version: &CommittedVersion,
     ) -> Result<(), RequestError> {
         let key = &version.commit.key;
-        if !(key.is_instance() || is_pending_version(version))
+        if !(key.is_instance() || is_alternative(version))
             || self.node.check_originals(caller.clone(), key, false).await == Ok(true)
         {
             return Ok(());

@@ -62,7 +62,7 @@ async function submit(state) {
   const body = { ...change.body, ...change.toBody(readFields(change.fields)) };
   update(state, { isBusy: true, error: null });
   try {
-    const result = await post(change.path, body, plan && { "If-Match": `"${plan.digest}"` });
+    const result = await post(change.path, body, plan && { "If-Match": `"${plan.digest}${plan.needs_override ? "-override" : ""}"` });
     if (!change.onConfirmed) return update(state, { isBusy: false, plan: null, result });
     closeDialog();
     change.onConfirmed(body, result);
@@ -101,6 +101,8 @@ function renderDialog(state) {
         h("details", null, h("summary", null, "More settings"), h("div.fields", null, advanced.map(renderField))),
     ),
     plan && renderPlan(plan),
+    plan?.needs_override &&
+      h("label.check", null, h("input", { id: "override", type: "checkbox", required: true }), "I have checked that the images show this patient"),
     result && renderResult(result, change.follow),
     error && renderError(error),
     h(

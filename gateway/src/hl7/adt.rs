@@ -2,8 +2,9 @@
 //!
 //! | Event | Segments | Changes |
 //! |---|---|---|
-//! | A04, A08, A31 | PID | Updates the demographics of the patient in PID-3 |
+//! | A01, A04, A05, A08, A28, A31 | PID | States the demographics of the patient in PID-3 |
 //! | A18, A34, A40, A47 | PID and MRG, repeated | Merges the patient in MRG-1 into the one in PID-3, and updates the latter |
+//! | A37 | Two PID, or PID and MRG | Contradicts a merge of the two patients |
 //!
 //! A change of the ID (A47) is a merge into a patient who has no studies yet.
 
@@ -27,11 +28,15 @@ const NAME_REPRESENTATIONS: [&[&str]; 3] = [&["A", ""], &["I"], &["P"]];
 /// The components of an HL7 name in DICOM order. HL7 has the suffix before the prefix.
 const NAME_COMPONENTS: [usize; 5] = [1, 2, 3, 5, 4];
 
+/// `SPEC: PS3.5 Table 6.2-1`
+const NAME_GROUP_CHARS_MAX: usize = 64;
+
 /// The kinds of events that change patients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Event {
     Update,
     Merge,
+    Unmerge,
 }
 
 /// The values that apply if a message omits them.
@@ -42,11 +47,11 @@ pub struct Defaults<'a> {
     pub charset: &'a str,
 }
 
-/// A merge or a demographic update.
+/// A demographic update, or a change to a merge.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
     pub patient: PatientId,
-    /// The surviving patient, or `None` for an update.
+    /// The surviving patient of the merge, or `None` for an update.
     pub merge_into: Option<PatientId>,
     /// An absent attribute is unchanged, and an empty value clears the attribute.
     pub demographics: Vec<Attribute>,
@@ -62,18 +67,17 @@ impl Identification {
     fn parse(pid: &Segment, default_issuer: &str) -> Result<Self, InvalidMessage> {
         let ids = identifiers(pid, "PID-3", 3, default_issuer)?;
         let values = [
-            ("PID-5", tags::PATIENT_NAME, name(pid)?),
-            ("PID-7", tags::PATIENT_BIRTH_DATE, birth_date(pid)?),
-            ("PID-8", tags::PATIENT_SEX, sex(pid)?),
+            (tags::PATIENT_NAME, name(pid)?),
+            (tags::PATIENT_BIRTH_DATE, birth_date(pid)?),
+            (tags::PATIENT_SEX, sex(pid)?),
         ];
-        let mut demographics = Vec::new();
-        for (field, tag, value) in values {
-            if let Some(value) = value {
-                let attribute = Attribute { tag, value };
-                check_attribute(field, &attribute)?;
-                demographics.push(attribute);
-            }
-        }
+        // A value that DICOM cannot represent must not hold up the rest of the message.
+        let attributes = values
+            .into_iter()
+            .filter_map(|(tag, value)| Some(Attribute { tag, value: value? }));
+        let demographics = attributes
+            .filter(|attribute| check_value(attribute).is_ok())
+            .collect();
         Ok(Self { ids, demographics })
     }
 
@@ -86,7 +90,22 @@ impl Identification {
         })
     }
 
-    /// Returns the merge of `prior` into the identifier with the same issuer, or into the only one.
+    /// Returns both directions in which this patient and `others` may have been merged.
+    fn pairs_with(&self, others: &[PatientId]) -> Vec<Change> {
+        let pairs = self.ids.iter().flat_map(|own| {
+            others
+                .iter()
+                .flat_map(move |other| [(own, other), (other, own)])
+        });
+        let to_change = |(source, target): (&PatientId, &PatientId)| Change {
+            patient: source.clone(),
+            merge_into: Some(target.clone()),
+            demographics: Vec::new(),
+        };
+        pairs.map(to_change).collect()
+    }
+
+    /// Returns the merge of `prior` into the first identifier with the same issuer, or into the only one.
     fn merge(&self, prior: PatientId) -> Result<Change, InvalidMessage> {
         let mut ids = self.ids.iter();
         let survivor = ids
@@ -119,7 +138,8 @@ pub fn event(message: &Message<'_>) -> Result<Option<Event>, InvalidMessage> {
     // A second message in the frame would be lost if the first one is acknowledged and ignored.
     message.check_single()?;
     Ok(match (message_type, trigger) {
-        (b"ADT", b"A04" | b"A08" | b"A31") => Some(Event::Update),
+        (b"ADT", b"A01" | b"A04" | b"A05" | b"A08" | b"A28" | b"A31") => Some(Event::Update),
+        (b"ADT", b"A37") => Some(Event::Unmerge),
         (b"ADT", b"A18" | b"A34" | b"A40" | b"A47") => Some(Event::Merge),
         _ => None,
     })
@@ -137,7 +157,7 @@ pub fn changes(
         InvalidMessage::Structure("each PID segment must be followed by one MRG segment");
     let mut changes = Vec::new();
     // The PID segment whose changes have not been added yet.
-    let mut pending = None;
+    let mut pending: Option<Identification> = None;
     for segment in message.segments() {
         match (segment?, event) {
             ((b"PID", _), Event::Update) if pending.is_some() => {
@@ -147,23 +167,47 @@ pub fn changes(
             ((b"PID", _), Event::Merge) if pending.is_some() => return Err(unpaired),
             ((b"PID", bytes), _) => {
                 let pid = decode("the PID segment", bytes)?;
-                pending = Some(Identification::parse(&pid, defaults.issuer)?);
+                let patient = Identification::parse(&pid, defaults.issuer)?;
+                match pending.take() {
+                    Some(first) => {
+                        changes.extend(first.pairs_with(&patient.ids));
+                        changes.extend(first.updates().chain(patient.updates()));
+                    }
+                    None => pending = Some(patient),
+                }
             }
-            ((b"MRG", bytes), Event::Merge) => {
-                let survivor = pending.take().ok_or_else(|| unpaired.clone())?;
+            ((b"MRG", bytes), Event::Merge | Event::Unmerge) => {
+                let mut survivor = pending.take().ok_or_else(|| unpaired.clone())?;
                 let mrg = decode("the MRG segment", bytes)?;
-                for prior in identifiers(&mrg, "MRG-1", 1, defaults.issuer)? {
-                    changes.push(survivor.merge(prior)?);
+                let priors = identifiers(&mrg, "MRG-1", 1, defaults.issuer)?;
+                // PID-3 often still lists the retired ID.
+                let current = Vec::from_iter(
+                    survivor
+                        .ids
+                        .iter()
+                        .filter(|id| !priors.contains(id))
+                        .cloned(),
+                );
+                survivor.ids.retain(|id| {
+                    current.contains(id) || current.iter().all(|other| other.issuer != id.issuer)
+                });
+                if event == Event::Unmerge {
+                    changes.extend(survivor.pairs_with(&priors));
+                } else {
+                    for prior in priors {
+                        changes.push(survivor.merge(prior)?);
+                    }
                 }
                 changes.extend(survivor.updates());
-                check_change_count(changes.len())?;
             }
             _ => {}
         }
+        check_change_count(changes.len())?;
     }
     match (pending, event) {
         (Some(patient), Event::Update) => Ok(patient.updates().collect()),
         (Some(_), Event::Merge) => Err(unpaired),
+        (Some(_), Event::Unmerge) => Err(InvalidMessage::MissingField("the second patient")),
         (None, _) if changes.is_empty() => Err(InvalidMessage::MissingField("the PID segment")),
         (None, _) => Ok(changes),
     }
@@ -186,7 +230,7 @@ fn check_attribute(field: &'static str, attribute: &Attribute) -> Result<(), Inv
     })
 }
 
-/// Returns the preferred identifier of each issuer in a field of the type CX.
+/// Returns the identifiers of the preferred type of each issuer in a field of the type CX.
 fn identifiers(
     segment: &Segment,
     field: &'static str,
@@ -222,15 +266,14 @@ fn identifiers(
     for (issuer, by_rank) in candidates {
         let mut ids = by_rank.into_values().next().unwrap_or_default();
         ids.dedup();
-        let Ok([id]) = <[String; 1]>::try_from(ids) else {
-            let defect = "has several identifiers with the same assigning authority and type";
-            return Err(InvalidMessage::InvalidField(field, defect));
-        };
-        let patient = PatientId { id, issuer };
-        for attribute in patient.to_attributes() {
-            check_attribute(field, &attribute)?;
+        for id in ids {
+            let issuer = issuer.clone();
+            let patient = PatientId { id, issuer };
+            for attribute in patient.to_attributes() {
+                check_attribute(field, &attribute)?;
+            }
+            patients.push(patient);
         }
-        patients.push(patient);
     }
     if patients.is_empty() {
         let defect = "has no patient identifier of a supported type";
@@ -278,7 +321,8 @@ fn name_group(repetition: Repetition<'_>) -> Result<String, InvalidMessage> {
         }
         components.push(component);
     }
-    Ok(components.join("^").trim_end_matches('^').to_owned())
+    let group = String::from_iter(components.join("^").chars().take(NAME_GROUP_CHARS_MAX));
+    Ok(group.trim_end_matches('^').to_owned())
 }
 
 /// Returns the first component of a field: `None` if it is empty, and an empty string if it is null.
@@ -298,20 +342,15 @@ fn birth_date(pid: &Segment) -> Result<Option<String>, InvalidMessage> {
     let Some(timestamp) = simple_value(pid, "PID-7", 7)? else {
         return Ok(None);
     };
-    let digit_count = timestamp.bytes().take_while(u8::is_ascii_digit).count();
-    Ok(match digit_count {
-        8.. => Some(timestamp[..8].to_owned()),
-        // DICOM cannot represent only a year or a month, and the stored date may be more precise.
-        4 | 6 if digit_count == timestamp.len() => None,
-        // The value is null, or fails the caller's validation.
-        _ => Some(timestamp),
-    })
+    // A date with only a year or a month is invalid, so the stored one, which may be more precise, remains.
+    Ok(Some(timestamp.replace('-', "").chars().take(8).collect()))
 }
 
 fn sex(pid: &Segment) -> Result<Option<String>, InvalidMessage> {
     let convert = |code: String| match code.to_ascii_uppercase().as_str() {
         "U" => String::new(),
-        "A" | "N" | "X" => "O".to_owned(),
+        "W" => "F".to_owned(),
+        "A" | "D" | "N" | "X" => "O".to_owned(),
         other => other.to_owned(),
     };
     Ok(simple_value(pid, "PID-8", 8)?.map(convert))
@@ -366,6 +405,8 @@ mod tests {
             ("Doe^\"\"|||U", "Doe|-|"),
             ("\"\"||\"\"|\"\"", "||"),
             ("^^|||M", "-|-|M"),
+            ("Doe||00000000|W", "Doe|-|F"),
+            ("Doe||1980-02-14|?", "Doe|19800214|-"),
         ] {
             let changes = describe("A08", &format!("PID|||1||{fields}"));
             assert_eq!(changes, Ok(vec![format!("1@D {expected}")]));
@@ -384,7 +425,7 @@ mod tests {
 
     #[test]
     fn ignored_event_cannot_be_followed_by_another_message() {
-        assert!(describe("A01", "PID|||1\rMSH|^~\\&|HIS").is_err());
+        assert!(describe("A02", "PID|||1\rMSH|^~\\&|HIS").is_err());
     }
 
     #[test]
@@ -418,33 +459,51 @@ mod tests {
     }
 
     #[test]
+    fn both_patients_of_a_merge_are_found() {
+        for (trigger, body, expected) in [
+            ("A40", "PID|||2~1||Doe\rMRG|2", "2@D into 1@D, 1@D Doe|-|-"),
+            ("A37", "PID|||1\rPID|||2", "1@D into 2@D, 2@D into 1@D"),
+            ("A37", "PID|||1\rMRG|2", "1@D into 2@D, 2@D into 1@D"),
+        ] {
+            assert_eq!(
+                describe(trigger, body)
+                    .map(|changes| changes.join(", "))
+                    .as_deref(),
+                Ok(expected)
+            );
+        }
+    }
+
+    #[test]
     fn registrations_and_legacy_merges_change_patients() {
         let segments = "PID|||1||Doe\rMRG|2";
-        for (event, equivalent) in [("A04", "A08"), ("A18", "A40"), ("A34", "A40")] {
+        for (event, equivalent) in [
+            ("A01", "A08"),
+            ("A04", "A08"),
+            ("A05", "A08"),
+            ("A28", "A08"),
+            ("A18", "A40"),
+            ("A34", "A40"),
+        ] {
             assert_eq!(describe(event, segments), describe(equivalent, segments));
         }
     }
 
     #[test]
     fn other_events_are_ignored() {
-        assert_eq!(describe("A01", "PID|||1||Doe"), Ok(Vec::new()));
+        assert_eq!(describe("A02", "PID|||1||Doe"), Ok(Vec::new()));
     }
 
     #[test]
     fn error_names_the_defect_without_patient_data() {
-        let long_name = format!("PID|||1||{}", "Secret".repeat(11));
         let many_groups = "PID|||1\rMRG|2\r".repeat(CHANGES_MAX + 1);
         for (trigger, body, reason) in [
             ("", "PID|||1", "MSH-9"),
             ("A08", "EVN|A08", "PID segment is missing"),
             ("A08", "PID|||\"\"||Secret", "PID-3"),
-            ("A08", "PID|||1~2||Secret", "PID-3 has several"),
             ("A08", "PID|||Secret\\E\\2", "PID-3"),
             ("A08", "PID|||1||Secret\\S\\x", "PID-5"),
-            ("A08", long_name.as_str(), "PID-5"),
-            ("A08", "PID|||1||Secret||19800231", "PID-7"),
-            ("A08", "PID|||1||Secret||1980-02-14", "PID-7"),
-            ("A08", "PID|||1||||| Secret", "PID-8"),
+            ("A37", "PID|||1", "second patient"),
             ("A08", "PID|||1\rPID|||2", "more than one PID"),
             ("A40", "PID|||1\rMRG|2\rPID|||3", "one MRG segment"),
             ("A40", "PID|||1\rMRG|2\rMRG|3", "one MRG segment"),

@@ -20,11 +20,11 @@ use crate::{activity::RemoteSystem, gateway::Gateway, peer_binding::Connection};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
     Applied,
-    /// The patient is unknown or already up to date.
+    /// The message repeats what is known.
     Unchanged,
     /// The event does not change patients.
     Ignored,
-    /// The message is malformed, or contradicts the state of the archive.
+    /// The message is malformed, or exceeds a limit.
     Invalid,
     Denied,
     /// The cluster or the gateway was unavailable or overloaded.
@@ -111,7 +111,7 @@ pub async fn process(
     let subject = format!("ae/{}", peer.ae_title);
     let (operation, right) = match event {
         Event::Update => (Operation::UpdatePatient, Right::Update),
-        Event::Merge => (Operation::MergePatients, Right::Merge),
+        Event::Merge | Event::Unmerge => (Operation::MergePatients, Right::Merge),
     };
     if !allows(&peer.allow, operation) {
         let address = Some(connection.address);
@@ -126,7 +126,7 @@ pub async fn process(
     let requests = adt::changes(&message, event, defaults)?
         .iter()
         .filter(|change| may_update || change.merge_into.is_some())
-        .map(|change| build_request(peer, &message, change))
+        .map(|change| build_request(peer, &message, event, change))
         .collect();
     let actor = Actor {
         client: subject,
@@ -164,12 +164,20 @@ fn identify_sender<'a>(
     Err(MessageError::UnknownSender)
 }
 
-fn build_request(peer: &Peer, message: &Message<'_>, change: &Change) -> v1::ChangePatientRequest {
+fn build_request(
+    peer: &Peer,
+    message: &Message<'_>,
+    event: Event,
+    change: &Change,
+) -> v1::ChangePatientRequest {
     let control_id = message.printable_control_id();
     let trigger = message
         .header_component(msh::MESSAGE_TYPE, 2)
         .escape_ascii();
     let kind = match &change.merge_into {
+        Some(survivor) if event == Event::Unmerge => {
+            change_patient_request::Change::UnmergeFrom(survivor.exact_label())
+        }
         Some(survivor) => change_patient_request::Change::MergeInto(survivor.exact_label()),
         None => change_patient_request::Change::Update(true),
     };
@@ -180,7 +188,7 @@ fn build_request(peer: &Peer, message: &Message<'_>, change: &Change) -> v1::Cha
         demographics: change.demographics.iter().map(Into::into).collect(),
         reason: format!("HL7 {trigger} message {control_id}"),
         request_id: request_id(&peer.ae_title, message, change),
-        dry_run: false,
+        ..Default::default()
     }
 }
 
@@ -194,6 +202,7 @@ fn request_id(ae_title: &str, message: &Message<'_>, change: &Change) -> String 
         hasher.update(bytes);
     };
     add(ae_title.as_bytes());
+    add(message.header_component(msh::MESSAGE_TYPE, 2));
     add(message.header_field(msh::CONTROL_ID));
     let survivor = change.merge_into.as_ref().map(|id| id.exact_label());
     add(survivor.unwrap_or_default().as_bytes());

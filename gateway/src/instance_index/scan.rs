@@ -9,7 +9,7 @@ use futures::{
 };
 use pacsvault_client::{Client, excerpts::Piece};
 use pacsvault_dicom::part10::locate_data_set;
-use pacsvault_model::{catalog::CommittedVersion, documents::is_pending_version, ids::ObjectKey};
+use pacsvault_model::{catalog::CommittedVersion, documents::is_alternative, ids::ObjectKey};
 use pacsvault_net::budget::{self, Exhausted, Reservation};
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
@@ -82,7 +82,7 @@ pub async fn build_entry(
         pieces,
         read_range,
     };
-    if !scan.key.is_instance() && !is_pending_version(version) {
+    if !scan.key.is_instance() && !is_alternative(version) {
         return Err(scan.not_dicom("the object is not a DICOM instance"));
     }
     scan.run().await

@@ -2,6 +2,8 @@
 //!
 //! It ignores VRs, the form of lengths, padding, empty elements and the attributes in [`IGNORED_TAGS`].
 
+use std::collections::BTreeMap;
+
 use futures::TryStreamExt;
 use pacsvault_dicom::{
     Encoding, UNDEFINED_LENGTH,
@@ -30,34 +32,131 @@ const NORMALIZED_BYTES_MAX: u32 = 128 << 10;
 const UNKNOWN_DEPTH_MAX: usize = 8;
 const ITEM_TAG: [u8; 4] = [0xfe, 0xff, 0x00, 0xe0];
 
+/// The top-level attributes that a PACS changes when it updates or merges a patient.
+const PATIENT_TAGS: [u32; 9] = [
+    tags::PATIENT_NAME,
+    tags::PATIENT_ID,
+    tags::PATIENT_BIRTH_DATE,
+    tags::PATIENT_SEX,
+    tags::PATIENT_AGE,
+    // Instance Coercion DateTime, Other Patient IDs, Other Patient Names and Other Patient IDs Sequence.
+    0x0008_0015,
+    0x0010_1000,
+    0x0010_1001,
+    0x0010_1002,
+];
+/// A data set with more private elements is compared only by its bytes.
+const PRIVATE_ELEMENTS_MAX: usize = 200_000;
+
+/// How two data sets relate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Match {
+    Same,
+    /// They differ only in private elements that one of them lacks, or in ignored patient attributes.
+    Copy,
+    Different,
+}
+
 /// The digests of one data set.
 pub struct Fingerprint {
     bytes: blake3::Hash,
     /// `None` if the data set is deflated or malformed.
-    content: Option<blake3::Hash>,
+    content: Option<Content>,
+}
+
+/// The normalized content, in the parts that are compared separately.
+#[derive(Default)]
+struct Content {
+    standard: blake3::Hasher,
+    patient: blake3::Hasher,
+    /// The outermost private elements, by their position in `standard` and their tag.
+    private: BTreeMap<(u64, u32), blake3::Hash>,
+    open_private: Option<((u64, u32), blake3::Hasher)>,
+}
+
+impl Content {
+    /// Returns the digest for a part of the element with the tags `path`, from the outside in.
+    fn hasher(&mut self, path: impl IntoIterator<Item = u32> + Clone) -> &mut blake3::Hasher {
+        if path
+            .clone()
+            .into_iter()
+            .next()
+            .is_some_and(|tag| PATIENT_TAGS.contains(&tag))
+        {
+            return &mut self.patient;
+        }
+        let Some(tag) = path.into_iter().find(|tag| tag >> 16 & 1 == 1) else {
+            return &mut self.standard;
+        };
+        let key = (self.standard.count(), tag);
+        if self
+            .open_private
+            .as_ref()
+            .is_some_and(|(open, _)| *open != key)
+        {
+            self.close_private();
+        }
+        &mut self
+            .open_private
+            .get_or_insert_with(|| (key, blake3::Hasher::new()))
+            .1
+    }
+
+    fn close_private(&mut self) {
+        if let Some((key, mut hasher)) = self.open_private.take() {
+            // A malformed data set can repeat a tag.
+            if let Some(earlier) = self.private.get(&key) {
+                hasher.update(earlier.as_bytes());
+            }
+            self.private.insert(key, hasher.finalize());
+        }
+    }
 }
 
 impl Fingerprint {
     /// Reads a data set that is encoded in `syntax`.
     pub async fn of(mut data_set: FileStream, syntax: &str) -> std::io::Result<Self> {
         let mut bytes = blake3::Hasher::new();
-        let mut content = blake3::Hasher::new();
+        let mut content = Content::default();
         let mut normalizer = (syntax != transfer_syntax::DEFLATED)
-            .then(|| Normalizer::new(transfer_syntax::encoding(syntax), 0));
+            .then(|| Normalizer::new(transfer_syntax::encoding(syntax), Vec::new(), 0));
         while let Some(chunk) = data_set.try_next().await? {
             bytes.update(&chunk);
-            normalizer.take_if(|normalizer| normalizer.update(&chunk, &mut content).is_err());
+            normalizer.take_if(|normalizer| {
+                normalizer.update(&chunk, &mut content).is_err()
+                    || content.private.len() > PRIVATE_ELEMENTS_MAX
+            });
         }
+        content.close_private();
         Ok(Self {
             bytes: bytes.finalize(),
             content: normalizer
                 .filter(|normalizer| normalizer.chunks.can_end())
-                .map(|_| content.finalize()),
+                .map(|_| content),
         })
     }
 
-    pub fn matches(&self, other: &Self) -> bool {
-        self.bytes == other.bytes || (self.content.is_some() && self.content == other.content)
+    pub fn compare(&self, other: &Self, ignores_patient: bool) -> Match {
+        if self.bytes == other.bytes {
+            return Match::Same;
+        }
+        let Some((left, right)) = self.content.as_ref().zip(other.content.as_ref()) else {
+            return Match::Different;
+        };
+        let has_same_patient = left.patient.finalize() == right.patient.finalize();
+        let is_changed = |(key, digest): (&(u64, u32), &blake3::Hash)| {
+            right.private.get(key).is_some_and(|other| other != digest)
+        };
+        if left.standard.finalize() != right.standard.finalize()
+            || !(has_same_patient || ignores_patient)
+            || left.private.iter().any(is_changed)
+        {
+            Match::Different
+        } else if has_same_patient && left.private == right.private {
+            Match::Same
+        } else {
+            Match::Copy
+        }
     }
 }
 
@@ -65,6 +164,8 @@ struct Normalizer {
     chunks: ChunkWalker,
     /// The tags of the open sequences.
     sequences: Vec<u32>,
+    /// The tag of the long value that is being received.
+    long_value: Option<u32>,
     /// The short value that is being received.
     value: Option<(ElementLocation, Vec<u8>)>,
     /// The number of items so far in the current encapsulated value. The first is its offset table.
@@ -73,50 +174,56 @@ struct Normalizer {
 }
 
 impl Normalizer {
-    fn new(encoding: Encoding, unknown_depth: usize) -> Self {
+    fn new(encoding: Encoding, sequences: Vec<u32>, unknown_depth: usize) -> Self {
         Self {
             chunks: ChunkWalker::new(encoding, 0),
-            sequences: Vec::new(),
+            sequences,
+            long_value: None,
             value: None,
             fragment_count: 0,
             unknown_depth,
         }
     }
 
-    fn update(
-        &mut self,
-        mut input: &[u8],
-        hasher: &mut blake3::Hasher,
-    ) -> Result<(), MalformedDataSet> {
+    fn update(&mut self, mut input: &[u8], content: &mut Content) -> Result<(), MalformedDataSet> {
         while let Some(piece) = self.chunks.next(&mut input)? {
             if IGNORED_TAGS.contains(&self.chunks.walker.top_level_tag()) {
                 continue;
             }
             match (piece, &mut self.value) {
-                (Piece::Token(token), _) => self.add_token(token, hasher)?,
+                (Piece::Token(token), _) => self.add_token(token, content)?,
                 (Piece::Data(data), Some((_, value))) => value.extend_from_slice(data),
                 (Piece::Data(_), None) if self.fragment_count == 1 => {}
                 (Piece::Data(data), None) => {
-                    hasher.update(data);
+                    self.hasher(content, self.long_value).update(data);
                 }
             }
             if let Some((element, value)) = self.value.take_if(|_| self.chunks.missing_bytes() == 0)
             {
-                self.add_value(element, &value, hasher)?;
+                self.add_value(element, &value, content)?;
             }
         }
         Ok(())
     }
 
-    fn add_token(
-        &mut self,
-        token: Token,
-        hasher: &mut blake3::Hasher,
-    ) -> Result<(), MalformedDataSet> {
+    /// Returns the digest for the element `tag` in the open sequences, or for those sequences.
+    fn hasher<'a>(&self, content: &'a mut Content, tag: Option<u32>) -> &'a mut blake3::Hasher {
+        content.hasher(self.sequences.iter().copied().chain(tag))
+    }
+
+    fn add_token(&mut self, token: Token, content: &mut Content) -> Result<(), MalformedDataSet> {
+        self.long_value = None;
         match token {
             Token::Element(element) => match element.length.filter(|_| &element.vr != b"SQ") {
                 Some(..=NORMALIZED_BYTES_MAX) => self.value = Some((element, Vec::new())),
-                Some(length) => add_header(hasher, element.tag, length.into()),
+                Some(length) => {
+                    self.long_value = Some(element.tag);
+                    add_header(
+                        self.hasher(content, self.long_value),
+                        element.tag,
+                        length.into(),
+                    );
+                }
                 None => {
                     self.sequences.push(element.tag);
                     self.chunks.walker.enter(element)?;
@@ -124,14 +231,14 @@ impl Normalizer {
             },
             Token::Item(item) => {
                 add_header(
-                    hasher,
+                    self.hasher(content, None),
                     self.sequences.last().copied().unwrap_or_default(),
                     u64::MAX,
                 );
                 self.chunks.walker.enter(item)?;
             }
             Token::End(item) if item.tag == tags::ITEM => {
-                add_header(hasher, tags::ITEM_DELIMITER, 0)
+                add_header(self.hasher(content, None), tags::ITEM_DELIMITER, 0)
             }
             Token::End(_) => {
                 self.sequences.pop();
@@ -139,7 +246,7 @@ impl Normalizer {
             }
             Token::Fragment(_) => self.fragment_count += 1,
             Token::Trailer => {
-                hasher.update(self.chunks.header());
+                content.standard.update(self.chunks.header());
             }
             Token::RedundantDelimiter | Token::Padding => {}
         }
@@ -150,7 +257,7 @@ impl Normalizer {
         &self,
         element: ElementLocation,
         mut value: &[u8],
-        hasher: &mut blake3::Hasher,
+        content: &mut Content,
     ) -> Result<(), MalformedDataSet> {
         let tag = element.tag;
         // Implicit VR does not mark a private sequence as one.
@@ -158,15 +265,19 @@ impl Normalizer {
             && value.starts_with(&ITEM_TAG)
             && self.unknown_depth < UNKNOWN_DEPTH_MAX
         {
-            let mut inner = Self::new(Encoding::IMPLICIT_LITTLE, self.unknown_depth + 1);
+            let mut inner = Self::new(
+                Encoding::IMPLICIT_LITTLE,
+                self.sequences.clone(),
+                self.unknown_depth + 1,
+            );
             inner.update(
                 [tag.rotate_left(16), UNDEFINED_LENGTH]
                     .map(u32::to_le_bytes)
                     .as_flattened(),
-                hasher,
+                content,
             )?;
-            inner.update(value, hasher)?;
-            hasher.update(
+            inner.update(value, content)?;
+            self.hasher(content, Some(tag)).update(
                 &inner
                     .value
                     .map(|(_, truncated)| truncated)
@@ -188,6 +299,7 @@ impl Normalizer {
         let is_default =
             value.is_empty() || (tag == tags::LOSSY_IMAGE_COMPRESSION && value == b"00");
         if !is_default && !tags::is_group_length(tag) {
+            let hasher = self.hasher(content, Some(tag));
             add_header(hasher, tag, value.len() as u64);
             hasher.update(value);
         }
@@ -231,22 +343,30 @@ mod tests {
             transfer_syntax::EXPLICIT_LITTLE,
         )
         .await;
-        for (value, extra, is_same) in [
-            ("head  ", (tags::PATIENT_SEX, ""), true),
-            ("head", (tags::ISSUER_OF_PATIENT_ID, "North"), true),
-            ("head", (tags::LOSSY_IMAGE_COMPRESSION, "00"), true),
-            ("head", (tags::LOSSY_IMAGE_COMPRESSION, "01"), false),
-            ("hand", (tags::PATIENT_NAME, ""), false),
-            ("", (tags::STUDY_DESCRIPTION, "head"), false),
-            ("head", (tags::PATIENT_NAME, "Doe"), false),
+        for (value, extra, expected) in [
+            ("head  ", (tags::PATIENT_SEX, ""), Match::Same),
+            ("head", (tags::ISSUER_OF_PATIENT_ID, "North"), Match::Same),
+            ("head", (tags::LOSSY_IMAGE_COMPRESSION, "00"), Match::Same),
+            (
+                "head",
+                (tags::LOSSY_IMAGE_COMPRESSION, "01"),
+                Match::Different,
+            ),
+            ("hand", (tags::PATIENT_NAME, ""), Match::Different),
+            ("", (tags::STUDY_DESCRIPTION, "head"), Match::Different),
+            ("head", (tags::PATIENT_NAME, "Doe"), Match::Different),
+            ("head", (0x0029_1001, "routed"), Match::Copy),
+            ("hand", (0x0029_1001, "routed"), Match::Different),
         ] {
             for syntax in [
                 transfer_syntax::EXPLICIT_LITTLE,
                 transfer_syntax::IMPLICIT_LITTLE,
             ] {
                 assert_eq!(
-                    fingerprint(value, extra, syntax).await.matches(&reference),
-                    is_same,
+                    fingerprint(value, extra, syntax)
+                        .await
+                        .compare(&reference, false),
+                    expected,
                     "{value} {extra:?} {syntax}"
                 );
             }

@@ -99,7 +99,13 @@ impl Incoming {
             bytes: Vec::new(),
             memory: Reservation::empty(),
         };
-        let header = head.read_header(&mut file).await?;
+        let mut header = head.read_header(&mut file).await?;
+        let issuer = attribute_value(&header.attributes, tags::ISSUER_OF_PATIENT_ID);
+        if sender.replaces_issuer(issuer) {
+            header
+                .attributes
+                .retain(|attribute| attribute.tag != tags::ISSUER_OF_PATIENT_ID);
+        }
         let invalid = |defect| AcceptError::Invalid(Box::new(header.clone()), defect);
         let accept_private = sender.settings.accept_private;
         validation::check_uids(&header, command, accept_private).map_err(invalid)?;

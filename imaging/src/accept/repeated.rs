@@ -4,6 +4,8 @@
 //!
 //! - The same content is acknowledged by writing the stored file again. The catalog deduplicates that
 //!   write if the stored version is durable enough, and records its sender.
+//! - A copy that only adds or omits private elements, or that names the patient as a recorded message does,
+//!   is kept as a hidden document, and is then acknowledged like the same content.
 //! - Content that cannot be shown to be the same is kept. The catalog decides whether it replaces the
 //!   current version, and it otherwise becomes a pending version. Only a long file from a certificate that
 //!   cannot read is refused instead.
@@ -22,7 +24,7 @@ use pacsvault_dicom::{
 };
 use pacsvault_model::{
     catalog::CommittedVersion,
-    documents::{PENDING_VERSION, SCRATCH},
+    documents::{INSTANCE_COPY, PENDING_VERSION, SCRATCH},
     ids::{Digest, ObjectKey, ObjectScope, StudyItem},
     study_view::StudyView,
     wire::v1,
@@ -34,7 +36,7 @@ use pacsvault_ports::{
 };
 
 use super::{
-    fingerprint::Fingerprint,
+    fingerprint::{Fingerprint, Match},
     hold::Hold,
     spool::{self, Spool},
 };
@@ -111,11 +113,20 @@ impl Repeated<'_> {
             result => Some(result?),
         };
         if let Some(stored) = stored {
-            let comparison = Box::pin(self.has_content_of(&stored, spool, size_bytes)).await;
-            if comparison
+            let comparison = Box::pin(self.compare(&stored, spool, size_bytes))
+                .await
                 .inspect_err(|error| tracing::info!(%error, "cannot compare a repeated instance"))
-                .unwrap_or(false)
-            {
+                .unwrap_or(Match::Different);
+            if comparison == Match::Copy {
+                let name = format!(
+                    "copy-{}-{:.16}.dcm",
+                    self.received.instance,
+                    content_id.to_string()
+                );
+                let header = self.document(&name, INSTANCE_COPY);
+                self.put(header, spool.open(archive).await?).await?;
+            }
+            if comparison != Match::Different {
                 let mut header = self.header.clone();
                 header.attributes = stored.attributes().to_vec();
                 let layout = archive.layout().await?;
@@ -171,15 +182,16 @@ impl Repeated<'_> {
         header
     }
 
-    /// Returns whether `spool` has the content of the stored file, or of one of its outgoing views.
-    async fn has_content_of(
+    /// Compares `spool` with the stored file, or with one of its outgoing views.
+    async fn compare(
         &self,
         stored: &CommittedVersion,
         spool: &Spool,
         size_bytes: u64,
-    ) -> io::Result<bool> {
+    ) -> io::Result<Match> {
         let attributes = &self.received.attributes;
         let mut edit = None;
+        let mut ignores_patient = false;
         if !has_same_description(attributes, stored.attributes()) {
             let request = v1::GetStudyViewRequest {
                 scope: ObjectScope::containing(&self.header.key).to_string(),
@@ -191,10 +203,12 @@ impl Repeated<'_> {
                     .await
                     .map_err(io::Error::other)?,
             );
-            if !has_same_description(attributes, &view.attributes(stored.attributes())) {
-                return Ok(false);
+            ignores_patient = view.explains(&self.header.attributes, stored.attributes());
+            if has_same_description(attributes, &view.attributes(stored.attributes())) {
+                edit = view.edit(stored);
+            } else if !ignores_patient {
+                return Ok(Match::Different);
             }
-            edit = view.edit(stored);
         }
         let is_same_syntax = syntax_of(stored.attributes()) == syntax_of(&self.header.attributes);
         // Decoding is tried last, because two encoders also differ within one transfer syntax.
@@ -212,15 +226,15 @@ impl Repeated<'_> {
                 .await
                 .map_err(io::Error::other)?;
             let file = edit_file(file, edit.clone(), Reservation::empty()).await?;
-            if self
+            let found = self
                 .fingerprint(file, stored.commit.size_bytes, stored.attributes(), decodes)
                 .await?
-                .matches(&received)
-            {
-                return Ok(true);
+                .compare(&received, ignores_patient);
+            if found != Match::Different {
+                return Ok(found);
             }
         }
-        Ok(false)
+        Ok(Match::Different)
     }
 
     async fn fingerprint(

@@ -32,6 +32,13 @@ pub struct StoreOptions {
 }
 
 impl Sender {
+    /// Returns whether an instance with this Issuer of Patient ID is treated as if it had none.
+    pub(super) fn replaces_issuer(&self, issuer: &str) -> bool {
+        let mut replaced = self.settings.replaced_issuers.iter();
+        !["", issuer].contains(&self.settings.default_issuer.as_str())
+            && replaced.any(|pattern| pattern == "*" || pattern == issuer)
+    }
+
     /// Asks the cluster for the settings of the current caller.
     ///
     /// # Errors

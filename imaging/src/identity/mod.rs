@@ -16,7 +16,7 @@ mod selection;
 
 use std::ops::Deref;
 
-use pacsvault_dicom::{Demographics, Patient};
+use pacsvault_dicom::Patient;
 use pacsvault_model::ids::Tenant;
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
@@ -43,7 +43,9 @@ impl Deref for TenantArchive<'_> {
 fn are_several_people(patients: &[Patient]) -> bool {
     let is_other_person = |left: &Patient, right: &Patient| {
         if left.id == right.id && left.has_id() {
-            Demographics::is_other_person(&left.demographics, &right.demographics)
+            left.demographics
+                .compare(&right.demographics)
+                .is_other_person()
         } else {
             left.differs_from(right)
         }

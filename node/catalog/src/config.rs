@@ -22,7 +22,8 @@ pub fn history(view: &dyn View) -> Result<Vec<v1::ConfigHistoryEntry>, Error> {
     scan_messages(view, Table::ConfigHistory.key(&[]), usize::MAX)
 }
 
-pub(crate) fn load(view: &dyn View) -> Result<ClusterConfig, Error> {
+/// Returns the current configuration.
+pub fn load(view: &dyn View) -> Result<ClusterConfig, Error> {
     let stored = read_message::<v1::Configuration>(view, &Table::Config.key(&[]))?;
     Ok(stored.unwrap_or_default().try_into()?)
 }

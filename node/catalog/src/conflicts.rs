@@ -175,6 +175,15 @@ pub(crate) fn accept(
     for entry in open_entries {
         let kind = required("finding", entry.finding)?.kind();
         let study = ObjectScope::for_study(tenant, parse_text("study", &entry.study)?);
+        if matches!(
+            kind,
+            v1::ConflictKind::Demographics | v1::ConflictKind::Merge
+        ) {
+            let message = format!(
+                "only a change of the patient closes conflict {id}; run `pacsvault patient conflict show {id}`"
+            );
+            return Err(Rejection::NotAllowed(message).into());
+        }
         if kind == v1::ConflictKind::PendingVersion {
             let undecided = pending_versions::undecided(txn.overlay, &study)?;
             if pending_versions::conflict_id(&undecided) != id {

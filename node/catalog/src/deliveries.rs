@@ -5,7 +5,7 @@
 
 use pacsvault_model::{
     catalog::{CommittedVersion, Error, View},
-    documents::is_pending_version,
+    documents::is_alternative,
     wire::{
         copy_bytes, encode_framed,
         v1::{self, delivery_record::Delivery},
@@ -43,7 +43,7 @@ pub(crate) fn record(
     context: CommandContext<'_>,
     version: &CommittedVersion,
 ) -> Result<(), Error> {
-    if !version.commit.key.is_instance() && !is_pending_version(version) {
+    if !version.commit.key.is_instance() && !is_alternative(version) {
         return Ok(());
     }
     let sender = context.origin.sender();

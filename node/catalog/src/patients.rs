@@ -1,6 +1,6 @@
 //! The stored records of patients, and the index from patients to their studies.
 //!
-//! A patient is identified by a pseudonym. Only a patient who has been merged or updated has a
+//! A patient is identified by a pseudonym. Only a patient who has been registered, merged or updated has a
 //! record. A merge links its source to its target, so the merges of a tenant form a forest. The
 //! root of a tree is the *survivor*, and the other patients are its *aliases*.
 //!
@@ -17,6 +17,7 @@ use pacsvault_model::{
 };
 
 use crate::{
+    keys::prefix_range,
     overlay::Overlay,
     tables::{Table, parse_scope, read_message, scan_prefix, scope_prefix},
 };
@@ -24,7 +25,7 @@ use crate::{
 /// The most patients that can be merged into one, including the survivor.
 pub const GROUP_PATIENTS_MAX: usize = 256;
 
-/// Returns whether any patient of `tenant` has been merged or updated.
+/// Returns whether any patient of `tenant` has a record.
 pub fn has_records(view: &dyn View, tenant: &Tenant) -> Result<bool, Error> {
     Ok(!scan_prefix(view, Table::PatientRecord.tenant_key(tenant, &[]), 1)?.is_empty())
 }
@@ -156,14 +157,34 @@ pub fn with_prefix(
     let mut patients = Vec::new();
     for table in [Table::Patient, Table::PatientRecord, Table::PatientAlias] {
         let start = table.tenant_key(tenant, &[]).len();
-        for (key, _) in scan_prefix(view, table.tenant_key(tenant, &[prefix]), usize::MAX)? {
+        let (mut from, end) = prefix_range(table.tenant_key(tenant, &[prefix]));
+        // A placeholder ID can have any number of studies, so only one row of each patient is read.
+        while from < end
+            && let Some((key, _)) = view.scan(&from, &end, 1)?.pop()
+        {
             let pseudonym = key.get(start..start + size_of::<Pseudonym>());
-            patients.push(parse_fixed("pseudonym", pseudonym.unwrap_or_default())?);
+            let pseudonym: Pseudonym = parse_fixed("pseudonym", pseudonym.unwrap_or_default())?;
+            (_, from) = prefix_range(table.tenant_key(tenant, &[&pseudonym]));
+            patients.push(pseudonym);
         }
     }
     patients.sort_unstable();
     patients.dedup();
     Ok(patients)
+}
+
+/// Returns up to `limit` patients whose current statement has the digest `person`.
+pub fn registered_as(
+    view: &dyn View,
+    tenant: &Tenant,
+    person: &Pseudonym,
+    limit: usize,
+) -> Result<Vec<Pseudonym>, Error> {
+    let prefix = Table::Person.tenant_key(tenant, &[person]);
+    scan_prefix(view, prefix.clone(), limit)?
+        .iter()
+        .map(|(key, _)| Ok(parse_fixed("pseudonym", &key[prefix.len()..])?))
+        .collect()
 }
 
 /// Returns the current and former patients in the assessment of a study.
@@ -196,14 +217,24 @@ pub(crate) fn store_record(
     patient: &Pseudonym,
     new: Option<&v1::PatientRecord>,
 ) -> Result<(), Error> {
-    let alias_key = |record: &v1::PatientRecord| {
-        let target = merge_target(record.states.last()?)?;
-        Some(Table::PatientAlias.tenant_key(tenant, &[&target, patient]))
+    let index_keys = |state: &v1::PatientState| {
+        [
+            (Table::PatientAlias, &state.merged_into),
+            (Table::Person, &state.person),
+        ]
+        .into_iter()
+        .filter(|(_, value)| !value.is_empty())
+        .map(|(table, value)| table.tenant_key(tenant, &[value, patient]))
+        .collect::<Vec<_>>()
     };
-    if let Some(key) = alias_key(&record(overlay, tenant, patient)?) {
+    for key in state(overlay, tenant, patient, None)?
+        .iter()
+        .flat_map(index_keys)
+    {
         overlay.delete(key);
     }
-    if let Some(key) = new.and_then(alias_key) {
+    let new_state = new.and_then(|record| record.states.last());
+    for key in new_state.into_iter().flat_map(index_keys) {
         overlay.put(key, Vec::new());
     }
     let key = Table::PatientRecord.tenant_key(tenant, &[patient]);

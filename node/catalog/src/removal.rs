@@ -54,14 +54,13 @@ pub fn other_patient(
              then erase the rest with `pacsvault patient erase --study UID`"
         ))));
     }
-    let mut findings = assessment.conflicts;
-    findings.retain(|finding| {
+    let is_disputed = assessment.conflicts.iter().any(|finding| {
         matches!(
             finding.kind(),
-            ConflictKind::Demographics | ConflictKind::Name
+            ConflictKind::Demographics | ConflictKind::Merge
         )
     });
-    Ok(conflicts::any_open(view, &study.tenant, &findings)?.then(|| open_conflict(study)))
+    Ok(is_disputed.then(|| open_conflict(study)))
 }
 
 pub(crate) fn apply(

@@ -372,7 +372,7 @@ fn on_patient_added(
     let tenant = &study.tenant;
     let holds = patient_holds::on_group(txn.overlay, tenant, patient)?;
     extend_holds(txn, study, &holds, &[])?;
-    if patients::state(txn.overlay, tenant, patient, None)?.is_some() {
+    if patients::state(txn.overlay, tenant, patient, None)?.is_some_and(|state| !state.is_passive) {
         txn.record(AuditEvent::new(
             "apply-patient-rule",
             Some(study.clone()),

@@ -202,6 +202,8 @@ pub(crate) enum Table {
     ConflictDependent = 96,
     /// Study → the time (u64) at which a rejection or a change to its patient last affected it.
     ViewChange = 97,
+    /// Tenant, digest of a name and a birth date, patient pseudonym → empty.
+    Person = 98,
     /// Job ID → `Job`.
     Job = 160,
     /// ID of a running job → empty.

@@ -89,6 +89,7 @@ async fn describe_sender(
     let peer = listed.unwrap_or(&unlisted);
     Ok(v1::SenderSettings {
         default_issuer: peer.default_issuer().to_owned(),
+        replaced_issuers: peer.replaced_issuers.clone(),
         profile: peer
             .profile
             .as_ref()

@@ -52,6 +52,10 @@ pub async fn list_conflicts(
     let shows_demographics = context.is_allowed(Permission::READ, GrantScope::Tenant(&tenant));
     let mut scopes = vec![tenant_scope];
     for conflict in &mut response.conflicts {
+        if !shows_demographics {
+            describe::redact(&mut conflict.disputed);
+            describe::redact(&mut conflict.statements);
+        }
         for study in &mut conflict.studies {
             scopes.push(parse_text("scope", &study.scope)?);
             if !shows_demographics {

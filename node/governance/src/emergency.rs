@@ -20,7 +20,7 @@ use pacsvault_model::{
     catalog::{CommittedVersion, View, command::Attribute, retention::Pseudonym},
     documents::is_correction,
     ids::{ObjectScope, Tenant, Uid},
-    study_view::StudyView,
+    study_view::{self, StudyView},
     wire::parse_fixed,
 };
 use pacsvault_patients::study::read_study;
@@ -169,12 +169,10 @@ impl EmergencyScope {
         if !self.is_corrected_by(&keyring, view) {
             view.correction.clear();
         }
-        let complete = view.clone();
-        view.rules.retain(|patient, _| {
-            self.is_patient(
-                &keyring,
-                &complete.with_patient_rule(patient.to_attributes()),
-            )
+        view.rules.retain(|patient, rule| {
+            let mut attributes = patient.to_attributes();
+            study_view::replace(&mut attributes, &rule.attributes);
+            self.is_patient(&keyring, &attributes)
         });
         view.withholds_original_values = true;
         Ok(())

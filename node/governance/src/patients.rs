@@ -142,6 +142,7 @@ pub async fn get_patient(
     if !context.is_allowed(Permission::READ, GrantScope::Tenant(&tenant)) {
         describe::redact(&mut description.received);
         describe::redact(&mut description.presented);
+        describe::redact(&mut description.statements);
         for entry in &mut description.history {
             entry.demographics = None;
         }

@@ -68,7 +68,7 @@ async fn survivor(context: &RequestContext<'_>, find: &Find) -> Result<Option<Pa
             result => result?,
         };
         Ok(registry
-            .rule(&patient, None)?
+            .current_rule(&patient)?
             .and_then(|rule| PatientId::from_attributes(&rule.attributes)))
     })
     .await

@@ -10,7 +10,7 @@ use pacsvault_keys::Keyring;
 use pacsvault_model::{
     catalog::{CommittedVersion, View, command::Attribute},
     ids::{ObjectKey, ObjectScope, Uid, WallMillis},
-    study_view::StudyView,
+    study_view::{StudyView, assign_issuer},
     wire::v1,
 };
 
@@ -57,8 +57,8 @@ pub fn study_issuer(
     let corrected = study.visible_attributes()?;
     let issuer_of = |group: &Vec<Attribute>| {
         let other = Demographics::from_attributes(group);
-        let agrees =
-            own == other || (own.has_name() && other.has_name() && !own.contradicts(&other));
+        let comparison = own.compare(&other);
+        let agrees = own == other || comparison.agrees() || comparison.is_new_family_name();
         let patient = PatientId::from_attributes(group)?;
         (agrees && has_id(&patient)).then_some(patient.issuer)
     };
@@ -68,7 +68,8 @@ pub fn study_issuer(
         .find_map(issuer_of))
 }
 
-/// Returns the most recent view of `study` that gave an instance the attributes of `file`.
+/// Returns the most recent view of `study` that gave an instance the attributes of `file`, or else a view
+/// that [explains](StudyView::explains) them.
 ///
 /// # Errors
 /// Fails if the catalog cannot be read or a key is missing.
@@ -102,7 +103,14 @@ pub fn view_that_presented(
         };
         view = Study::load(registry, study.uid, Some(WallMillis(before)))?.view;
     }
-    Ok(None)
+    let mut file = file.to_vec();
+    assign_issuer(
+        &mut file,
+        attribute_value(&stored, tags::ISSUER_OF_PATIENT_ID),
+    );
+    let mut extended = Study::load(registry, study.uid, None)?;
+    extended.load_rules(&[file.clone(), study.view.corrected_attributes(&stored)])?;
+    Ok(Some(extended.view).filter(|view| view.explains(&file, &stored)))
 }
 
 /// Returns the senders of the instances `keys` of `study`. Only the latest write of a sender counts.

@@ -6,16 +6,13 @@
 //! # Invariants
 //!
 //! - A request that is repeated changes nothing.
-//! - Nothing is stored for the update of a patient who has neither a study nor a record. Most
-//!   messages of an HL7 feed concern people without images.
-//! - A change records the demographics to which it applies. If the studies of an ID contradict each
-//!   other, the change of a reconciler applies only to those that agree with it, and that of a curator
-//!   fails unless one error explains the difference.
-//! - Only a curator can target an ID that has been merged away.
+//! - The valid request of a reconciler never fails. If it contradicts a merge, it suspends that merge and
+//!   waits in a review.
+//! - A plan does not decide which instances follow. The module `statements` derives that from the records.
 
 use pacsvault_catalog::patients;
 use pacsvault_dicom::{
-    Agreement, DEMOGRAPHIC_TAGS, Demographics, PatientId, attribute_value, correction::check_value,
+    Agreement, DEMOGRAPHIC_TAGS, Demographics, PatientId, correction::check_value,
 };
 use pacsvault_model::{
     catalog::{command::Attribute, identity::PatientChange, retention::Pseudonym},
@@ -28,14 +25,15 @@ use pacsvault_model::{
 
 use crate::{
     Error,
-    describe::{Census, identify},
-    registry::{Registry, overwrite, parse_label, to_attributes},
+    describe::identify,
+    first_instance::{Instances, STUDIES_MAX, may_be_relatives},
+    registry::{Registry, parse_label, to_summary},
+    statements::{self, overwrite, to_attributes},
+    study::{distinct_patients, read_study},
 };
 
-/// The most demographics that are remembered as describing one patient.
-const KNOWN_DEMOGRAPHICS_MAX: usize = 12;
-/// The number of characters to which a remembered value is shortened. A valid name is not longer.
-const KNOWN_VALUE_CHARS_MAX: usize = 200;
+/// The number of messages that the review of a merge shows.
+const WAITING_MESSAGES_MAX: usize = 8;
 /// The maximum length of the identifier of a request.
 const REQUEST_ID_BYTES_MAX: usize = 256;
 
@@ -59,146 +57,286 @@ pub struct Plan {
     pub description: String,
 }
 
+/// The demographics in a request, and the authority behind them.
+#[derive(Clone, Copy)]
+struct Claim<'a> {
+    values: &'a [Attribute],
+    requester: Requester,
+    overrides_contradiction: bool,
+}
+
+impl Claim<'_> {
+    /// Returns whether a curator vouches that `former` and `later` describe one person.
+    fn vouches_for(&self, former: &Demographics, later: &Demographics) -> bool {
+        self.requester == Requester::Curator
+            && (self.overrides_contradiction || !former.compare(later).is_other_person())
+    }
+}
+
 /// The record of a patient while it is being changed.
-struct Draft {
+struct Draft<'a> {
+    registry: Registry<'a>,
     id: PatientId,
     pseudonym: Pseudonym,
     record: v1::PatientRecord,
     merged_into: Option<Pseudonym>,
     details: v1::PatientDetails,
+    /// `details` as they are stored.
+    original: v1::PatientDetails,
 }
 
-impl Draft {
-    fn load(registry: Registry<'_>, id: &PatientId) -> Result<Self, Error> {
+impl<'a> Draft<'a> {
+    fn load(registry: Registry<'a>, id: &PatientId) -> Result<Self, Error> {
         let pseudonym = registry.pseudonym(id)?;
         let record = patients::record(registry.view, registry.tenant, &pseudonym)?;
-        let state = record.states.last();
-        let details = state
-            .map(|state| registry.decrypt(&pseudonym, state))
-            .transpose()?;
+        let mut details = v1::PatientDetails::default();
+        if let Some(state) = record.states.last() {
+            details = load_details(registry, &pseudonym, state)?;
+        }
         Ok(Self {
+            registry,
             id: id.clone(),
             pseudonym,
-            merged_into: state.and_then(patients::merge_target),
-            details: details.unwrap_or_default(),
+            merged_into: record.states.last().and_then(patients::merge_target),
+            original: details.clone(),
+            details,
             record,
         })
     }
 
     /// Returns whether one of the recent changes was made by the request `request_id`.
-    fn has_seen(&self, registry: Registry<'_>, request_id: &str) -> Result<bool, Error> {
+    fn has_seen(&self, request_id: &str) -> Result<bool, Error> {
         for state in self.record.states.iter().filter(|_| !request_id.is_empty()) {
-            if registry.decrypt(&self.pseudonym, state)?.request_id == request_id {
+            if self.registry.decrypt(&self.pseudonym, state)?.request_id == request_id {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    /// Records that each of `demographics` describes this patient.
-    fn remember(&mut self, demographics: impl IntoIterator<Item = Demographics>) {
-        let known = &mut self.details.known;
-        for mut entry in demographics {
-            // A stored value can be much longer than DICOM allows.
-            for value in [&mut entry.name, &mut entry.birth_date, &mut entry.sex] {
-                *value = value.chars().take(KNOWN_VALUE_CHARS_MAX).collect();
-            }
-            known.retain(|other| Demographics::from(other) != entry);
-            known.push(entry.into());
-        }
-        known.drain(..known.len().saturating_sub(KNOWN_DEMOGRAPHICS_MAX));
+    fn current(&self) -> Option<Demographics> {
+        statements::current(&self.details)
     }
 
-    /// Returns the demographics with which the studies of this patient itself were received. The
-    /// last entry belongs to the most recent study.
-    fn own_demographics(&self, census: &Census) -> Vec<Demographics> {
-        let own = census
-            .received
-            .iter()
-            .filter(|(_, patient)| patient.id.as_ref() == Some(&self.id));
-        own.map(|(_, patient)| patient.demographics.clone())
-            .collect()
+    /// Returns the first statement, unless it describes another person than the current one.
+    fn original_statement(&self) -> Option<Demographics> {
+        let first = statements::values(self.details.statements.first()?.values.as_ref());
+        let rule = statements::rule(std::slice::from_ref(&self.details))?;
+        rule.confirms(&first).then_some(first)
     }
 
-    /// Returns the demographics of this patient's instances to which a change with `values` applies.
-    fn affected_demographics(
-        &self,
-        census: &Census,
-        values: &[Attribute],
-        requester: Requester,
-    ) -> Vec<Demographics> {
-        let mut own = self.own_demographics(census);
-        if own.is_empty() && self.details.known.is_empty() {
-            let hidden = census
-                .stored
-                .iter()
-                .filter(|patient| patient.id.as_ref() == Some(&self.id));
-            own.extend(hidden.map(|patient| patient.demographics.clone()));
-        }
-        let mut evidence = Vec::from_iter(self.details.known.iter().map(Demographics::from));
-        if requester == Requester::Curator
-            || (evidence.is_empty() && !any_pair(&own, Demographics::contradicts))
-        {
-            return own;
-        }
-        let stated = Demographics::from_attributes(values);
-        evidence.push(stated.clone());
-        own.retain(|received| received.compare(&evidence) != Agreement::Contradicts);
-        own.push(stated);
-        own
+    fn add_statement(&mut self, stated: &Demographics) -> Result<(), Error> {
+        let is_placeholder = self.registry.is_placeholder(stated)?;
+        statements::add(&mut self.details, stated, is_placeholder);
+        Ok(())
     }
 
-    /// Returns the attributes that a patient who is merged into this one takes over. `aliases` are
-    /// the patients that have been merged into it before.
+    /// Lets the first instance take the place of the first statement, before `stated` is recorded.
     ///
-    /// The result excludes the updates and the merge of this patient itself. Those are applied when a
-    /// study is presented, and must leave no trace if they are undone.
-    fn inherited_attributes(
-        &self,
-        registry: Registry<'_>,
-        census: &Census,
-        aliases: &[Pseudonym],
-    ) -> Result<Vec<Attribute>, Error> {
-        let mut attributes = self.id.to_attributes();
-        if let Some(latest) = self.own_demographics(census).last() {
-            // An unknown attribute must not keep the value of a temporary identity.
-            attributes.extend(latest.to_attributes());
-        } else if let Some(alias) = aliases.first() {
-            let details = registry.details(alias)?.unwrap_or_default();
-            overwrite(&mut attributes, &to_attributes(&details.merged));
+    /// If `stated` repeats a later instance instead, it does not show that the first one is the same person.
+    fn adopt_first_instance(&mut self, stated: &Demographics) -> Result<(), Error> {
+        if !self.details.statements.is_empty() {
+            return Ok(());
         }
-        Ok(attributes)
+        let instances = Instances::of(self.registry, &self.id, None)?;
+        let comparison = instances.first.compare(stated);
+        let is_repeated = |received: &&Demographics| {
+            comparison.is_contradiction() && received.compare(stated).agrees()
+        };
+        let mut received = instances
+            .descriptions
+            .iter()
+            .map(|description| &description.received);
+        let repeated = received.find(is_repeated);
+        if instances.first_study.is_none() {
+            return self.adopt_hidden_instance();
+        }
+        if repeated.is_none()
+            || comparison.is_new_family_name()
+            || self.registry.is_placeholder(&instances.first)?
+        {
+            self.add_statement(&instances.first)?;
+        } else if let Some(received) = repeated {
+            self.add_statement(received)?;
+        }
+        Ok(())
+    }
+
+    /// A rejected or deleted instance can become visible again.
+    fn adopt_hidden_instance(&mut self) -> Result<(), Error> {
+        let Registry {
+            view,
+            keyring,
+            tenant,
+        } = self.registry;
+        for scope in patients::own_studies(view, tenant, &self.pseudonym, STUDIES_MAX)? {
+            let groups = read_study(view, keyring, &scope, |study| {
+                study.identifying_attributes()
+            })?;
+            let mut own = distinct_patients(&groups)
+                .into_iter()
+                .filter(|patient| patient.id.as_ref() == Some(&self.id));
+            if let Some(patient) = own.find(|patient| patient.demographics.has_name()) {
+                return self.add_statement(&patient.demographics);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether `stated` would be the first statement, and the first instance may well be a
+    /// misfiled one, although it differs in only one value or has a placeholder name.
+    fn doubts_first_instance(&self, stated: &Demographics) -> Result<bool, Error> {
+        if !self.details.statements.is_empty() {
+            return Ok(false);
+        }
+        let first = Instances::of(self.registry, &self.id, None)?.first;
+        Ok(if self.registry.is_placeholder(&first)? {
+            first.compare(stated).sex == Agreement::Contradiction
+        } else {
+            may_be_relatives(&first, stated)
+        })
+    }
+
+    /// Records the demographics in `claim`, and gives them to the instances if they are new.
+    fn state(&mut self, claim: Claim<'_>) -> Result<(), Error> {
+        let is_first = self.details.statements.is_empty();
+        let claimed = Demographics::from_attributes(claim.values);
+        if claim.requester == Requester::Curator || !self.doubts_first_instance(&claimed)? {
+            self.adopt_first_instance(&claimed)?;
+        }
+        let former = self.current();
+        let stated = former.clone().unwrap_or_default().with(claim.values);
+        let mut is_new = former.as_ref().is_some_and(|former| *former != stated);
+        if !is_new && (is_first || claim.requester == Requester::Curator) {
+            let instances = Instances::of(self.registry, &self.id, None)?.descriptions;
+            let updated = to_attributes(&self.details.updated);
+            let mut presented = instances
+                .iter()
+                .map(|description| description.received.with(&updated));
+            is_new = presented.any(|own| {
+                !own.compare(&stated).is_contradiction() && own.with(claim.values) != own
+            });
+        }
+        if is_new {
+            let mut updated = to_attributes(&self.details.updated);
+            overwrite(&mut updated, claim.values);
+            self.details.updated = updated.iter().map(Into::into).collect();
+        }
+        if let Some(former) = former.as_ref().filter(|former| **former != stated) {
+            // A return to earlier values rejects the statements since then, and does not vouch for them.
+            let is_return = former.compare(&stated).is_other_person()
+                && self.details.statements.iter().any(|earlier| {
+                    statements::values(earlier.values.as_ref())
+                        .compare(&stated)
+                        .agrees()
+                });
+            if statements::is_unidentified(&self.details)
+                || (!is_return && claim.vouches_for(former, &stated))
+            {
+                statements::identify(&mut self.details.identifications, former, &stated);
+            }
+            if former.compare(&stated).is_contradiction() {
+                statements::withdraw_since(&mut self.details, &stated);
+            }
+        }
+        if former.as_ref() != Some(&stated) {
+            self.add_statement(&stated)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the demographics with which this patient's instances are presented.
+    fn presented(&self) -> Result<Demographics, Error> {
+        let rule = self
+            .registry
+            .rule(&self.id, None, &|| Ok(WallMillis::default()))?;
+        Ok(self
+            .current()
+            .unwrap_or_default()
+            .with(&rule.unwrap_or_default().attributes))
+    }
+
+    /// Returns whether the merge of this patient concerns any study.
+    fn affects_studies(&self) -> Result<bool, Error> {
+        let Registry { view, tenant, .. } = self.registry;
+        let members = patients::group(view, tenant, &self.pseudonym)?;
+        Ok(!patients::studies_of(view, tenant, &members)?.is_empty())
+    }
+
+    /// Excludes new studies from the merge, and adds a message about `patient` to its review.
+    fn suspend(&mut self, patient: &PatientId, stated: Demographics) {
+        let waiting = &mut self.details.suspension.get_or_insert_default().waiting;
+        let message = to_summary(patient.exact_label(), stated);
+        if !waiting.contains(&message) {
+            waiting.push(message);
+            waiting.drain(..waiting.len().saturating_sub(WAITING_MESSAGES_MAX));
+        }
     }
 
     fn unlink(&mut self) {
         self.merged_into = None;
         self.details.merged.clear();
-        if self.details.updated.is_empty() {
-            self.details.known.clear();
-        }
+        self.details.merge_identifications.clear();
+        self.details.suspension = None;
     }
 
-    fn into_change(
-        self,
-        registry: Registry<'_>,
-        request: &v1::ChangePatientRequest,
-    ) -> Result<PatientChange, Error> {
+    /// Gives a retired ID without any studies to a new patient.
+    fn start_over(&mut self) {
+        self.merged_into = None;
+        self.details = v1::PatientDetails::default();
+    }
+
+    fn into_change(self, request: &v1::ChangePatientRequest) -> Result<PatientChange, Error> {
         let details = v1::PatientDetails {
             patient: self.id.exact_label(),
             request_id: request.request_id.clone(),
             reason: request.reason.clone(),
             ..self.details
         };
-        let Registry {
-            keyring, tenant, ..
-        } = registry;
-        Ok(PatientChange {
-            patient: self.pseudonym,
-            revision: self.record.revision,
-            merged_into: self.merged_into,
-            details: keyring.encrypt_patient(tenant, &self.pseudonym, &details)?,
-        })
+        new_state(
+            self.registry,
+            &self.pseudonym,
+            self.record.revision,
+            self.merged_into,
+            &details,
+        )
     }
+}
+
+/// Decrypts `state` so that its details can be stored in a later state.
+fn load_details(
+    registry: Registry<'_>,
+    patient: &Pseudonym,
+    state: &v1::PatientState,
+) -> Result<v1::PatientDetails, Error> {
+    let mut details = registry.decrypt(patient, state)?;
+    if let Some(suspension) = &mut details.suspension {
+        suspension.since_millis.get_or_insert(state.time_millis);
+    }
+    Ok(details)
+}
+
+fn new_state(
+    registry: Registry<'_>,
+    patient: &Pseudonym,
+    revision: u64,
+    merged_into: Option<Pseudonym>,
+    details: &v1::PatientDetails,
+) -> Result<PatientChange, Error> {
+    let current = statements::current(details).filter(|_| merged_into.is_none());
+    Ok(PatientChange {
+        patient: *patient,
+        revision,
+        merged_into,
+        person: registry.person(
+            &parse_label(&details.patient)?.issuer,
+            &current.unwrap_or_default(),
+        )?,
+        is_passive: merged_into.is_none() && details.updated.is_empty(),
+        details: registry
+            .keyring
+            .encrypt_patient(registry.tenant, patient, details)?,
+    })
 }
 
 /// A patient who has been merged, unmerged or updated since an earlier time.
@@ -219,11 +357,7 @@ pub fn since(
     patient: &Pseudonym,
     time: WallMillis,
 ) -> Result<Vec<ChangedPatient>, Error> {
-    let Registry {
-        view,
-        keyring,
-        tenant,
-    } = registry;
+    let Registry { view, tenant, .. } = registry;
     let mut changed = Vec::new();
     // Starting with the survivor, the reversal of a merge is undone without a cycle.
     for member in patients::merge_chain(view, tenant, patient, Some(time))?
@@ -238,7 +372,7 @@ pub fn since(
         let current = registry.decrypt(&member, state)?;
         let earlier = earlier_state
             .as_ref()
-            .map(|state| registry.decrypt(&member, state))
+            .map(|state| load_details(registry, &member, state))
             .transpose()?
             .unwrap_or_default();
         let event = if current.merged != earlier.merged {
@@ -262,12 +396,8 @@ pub fn since(
             reason: format!("restored as of {}", Date(time)),
             ..earlier
         };
-        let undo = PatientChange {
-            patient: member,
-            revision: record.revision,
-            merged_into: earlier_state.as_ref().and_then(patients::merge_target),
-            details: keyring.encrypt_patient(tenant, &member, &details)?,
-        };
+        let merged_into = earlier_state.as_ref().and_then(patients::merge_target);
+        let undo = new_state(registry, &member, record.revision, merged_into, &details)?;
         let is_known = earlier_state.is_some() || record.revision <= record.states.len() as u64;
         changed.push(ChangedPatient {
             description,
@@ -281,8 +411,8 @@ pub fn since(
 ///
 /// # Errors
 ///
-/// Returns [`Error::Invalid`] for a malformed value or a merge that contradicts an earlier one, and
-/// [`Error::Ambiguous`] if a patient in the request could be more than one person.
+/// Returns [`Error::Invalid`] for a malformed value, or if a curator contradicts an earlier merge, and
+/// [`Error::Ambiguous`] if several issuers use an ID in the request.
 pub fn plan(
     registry: Registry<'_>,
     request: &v1::ChangePatientRequest,
@@ -297,9 +427,25 @@ pub fn plan(
         return Err(InvalidField::new("request_id", reason).into());
     }
     let demographics = to_attributes(&request.demographics);
-    check_demographics(&demographics)?;
+    let is_confirmation = matches!(change, Change::Confirm(_));
+    if requester != Requester::Curator && (is_confirmation || request.overrides_contradiction) {
+        return Err(
+            InvalidField::new("change", "only a curator can confirm a contradiction").into(),
+        );
+    }
+    // A confirmation repeats the values of an instance, which need not be valid.
+    if !is_confirmation {
+        check_demographics(&demographics)?;
+    }
+    let claim = Claim {
+        values: &demographics,
+        requester,
+        overrides_contradiction: request.overrides_contradiction,
+    };
     let (patient, target) = match change {
-        Change::Update(_) | Change::Reset(_) => (identify(registry, &request.patient, "")?, None),
+        Change::Update(_) | Change::Reset(_) | Change::Confirm(_) => {
+            (identify(registry, &request.patient, "")?, None)
+        }
         Change::MergeInto(label) | Change::UnmergeFrom(label) => {
             // A patient who is unknown and named without an issuer has the issuer of the other one.
             let provisional = identify(registry, &request.patient, "")?;
@@ -311,27 +457,35 @@ pub fn plan(
     };
     let draft = Draft::load(registry, &patient)?;
     let (drafts, description) = match (change, &target) {
-        _ if draft.has_seen(registry, &request.request_id)? => (Vec::new(), String::new()),
+        _ if draft.has_seen(&request.request_id)? => (Vec::new(), String::new()),
         (Change::MergeInto(_), Some(target)) => (
-            merge(registry, draft, target, &demographics, requester)?,
+            merge(draft, target, claim)?,
             format!("patient {patient} merged into {target}"),
         ),
         (Change::UnmergeFrom(_), Some(target)) => (
-            unmerge(registry, draft, target)?,
+            vec![unmerge(draft, target, requester)?],
             format!("merge of patient {patient} into {target} undone"),
         ),
         (Change::Reset(_), _) => (
-            reset(draft),
+            vec![reset(draft)],
             format!("demographic updates of patient {patient} undone"),
         ),
+        (Change::Confirm(_), _) => (
+            vec![confirm(
+                draft,
+                &Demographics::from_attributes(&demographics),
+            )?],
+            format!("instances of patient {patient} confirmed"),
+        ),
         _ => (
-            update(registry, draft, &demographics, requester)?,
+            vec![update(draft, claim)?],
             format!("demographics of patient {patient} updated"),
         ),
     };
     let changes = drafts
         .into_iter()
-        .map(|draft| draft.into_change(registry, request))
+        .filter(|draft| draft.details != draft.original)
+        .map(|draft| draft.into_change(request))
         .collect::<Result<_, _>>()?;
     Ok(Plan {
         patient,
@@ -341,165 +495,194 @@ pub fn plan(
     })
 }
 
-fn update(
-    registry: Registry<'_>,
-    mut draft: Draft,
-    values: &[Attribute],
-    requester: Requester,
-) -> Result<Vec<Draft>, Error> {
-    let members = patients::with_aliases(registry.view, registry.tenant, &draft.pseudonym)?;
-    let census = Census::of(registry, &members)?;
-    let before = to_attributes(&draft.details.updated);
-    let mut updated = before.clone();
-    overwrite(&mut updated, values);
-    let is_current = |demographics: &Demographics| {
-        let attributes = demographics.to_attributes();
-        let is_equal = |value: &Attribute| attribute_value(&attributes, value.tag) == value.value;
-        values.iter().all(is_equal)
-    };
-    // The census omits rejected and deleted studies, which can become visible again.
-    let has_only_hidden_studies = census.presented.is_empty()
-        && !patients::own_studies(registry.view, registry.tenant, &draft.pseudonym, 1)?.is_empty();
-    let mut presented = census.presented.iter();
-    let is_unnecessary = draft.record.revision == 0
-        && members.len() == 1
-        && !has_only_hidden_studies
-        && presented.all(|(_, patient)| is_current(&patient.demographics));
-    let affected = draft.affected_demographics(&census, &updated, requester);
-    let known = Vec::from_iter(draft.details.known.iter().map(Demographics::from));
-    let is_repeated = updated == before
-        && affected
-            .iter()
-            .all(|received| received.compare(&known) == Agreement::Agrees);
-    if is_repeated || is_unnecessary {
-        return Ok(Vec::new());
+fn update<'a>(mut draft: Draft<'a>, claim: Claim<'_>) -> Result<Draft<'a>, Error> {
+    if draft.merged_into.is_some() {
+        if claim.requester == Requester::Curator {
+            return Err(InvalidField::new("patient", "the patient has been merged into another one; update the survivor, which `pacsvault patient show` names").into());
+        }
+        let stated = Demographics::from_attributes(claim.values);
+        if draft.details.suspension.is_none()
+            && !stated.compare(&draft.presented()?).is_contradiction()
+        {
+            return Ok(draft);
+        }
+        if draft.affects_studies()? {
+            draft.suspend(&draft.id.clone(), stated);
+            return Ok(draft);
+        }
+        draft.start_over();
     }
-    if requester == Requester::Reconciler && draft.merged_into.is_some() {
-        return Err(retired_id_error("patient"));
-    }
-    if any_pair(
-        &draft.own_demographics(&census),
-        Demographics::is_other_person,
-    ) && (requester == Requester::Curator || !is_complete(values))
-    {
-        census.check_unambiguous("update the patient")?;
-    }
-    if affected.is_empty() {
-        // The patient has only the studies of its aliases.
-        draft.remember(
-            census
-                .presented
-                .last()
-                .map(|(_, patient)| patient.demographics.clone()),
-        );
-    }
-    draft.remember(affected);
-    draft.remember([Demographics::from_attributes(&updated)]);
-    draft.details.updated = updated.iter().map(Into::into).collect();
-    Ok(vec![draft])
+    draft.state(claim)?;
+    Ok(draft)
 }
 
-fn reset(mut draft: Draft) -> Vec<Draft> {
-    if draft.details.updated.is_empty() {
-        return Vec::new();
-    }
-    draft.details.updated.clear();
+fn confirm<'a>(mut draft: Draft<'a>, received: &Demographics) -> Result<Draft<'a>, Error> {
     if draft.merged_into.is_none() {
-        draft.details.known.clear();
+        draft.adopt_first_instance(&Demographics::default())?;
     }
-    vec![draft]
+    let presented = draft.presented()?;
+    let current = draft.details.statements.pop();
+    draft.add_statement(received)?;
+    draft
+        .details
+        .statements
+        .retain(|statement| Some(statement) != current.as_ref());
+    draft.details.statements.extend(current);
+    let details = &mut draft.details;
+    let list = if draft.merged_into.is_some() {
+        &mut details.merge_identifications
+    } else {
+        &mut details.identifications
+    };
+    statements::identify(list, received, &presented);
+    Ok(draft)
 }
 
-fn merge(
-    registry: Registry<'_>,
-    mut source: Draft,
+fn reset(mut draft: Draft<'_>) -> Draft<'_> {
+    if !draft.details.updated.is_empty() {
+        let original = draft.original_statement();
+        let details = &mut draft.details;
+        details.updated.clear();
+        details.identifications.clear();
+        details.statements.truncate(1);
+        if let Some(original) = original {
+            for link in &mut details.merge_identifications {
+                link.former = Some(original.clone().into());
+            }
+        }
+    }
+    draft
+}
+
+fn merge<'a>(
+    mut source: Draft<'a>,
     target_id: &PatientId,
-    values: &[Attribute],
-    requester: Requester,
-) -> Result<Vec<Draft>, Error> {
-    let Registry { view, tenant, .. } = registry;
+    claim: Claim<'_>,
+) -> Result<Vec<Draft<'a>>, Error> {
+    let registry @ Registry { view, tenant, .. } = source.registry;
     let mut target = Draft::load(registry, target_id)?;
     let target_chain = patients::merge_chain(view, tenant, &target.pseudonym, None)?;
+    let stated = Demographics::from_attributes(claim.values);
+    let is_curator = claim.requester == Requester::Curator;
     if source.pseudonym == target.pseudonym {
         return Ok(Vec::new());
     }
     if source.merged_into.is_some() {
-        let survivor = patients::survivor(view, tenant, &source.pseudonym)?;
-        if target_chain.last() == Some(&survivor) {
-            return Ok(Vec::new());
+        let is_repeated =
+            target_chain.last() == Some(&patients::survivor(view, tenant, &source.pseudonym)?);
+        if is_repeated && (is_curator || source.details.suspension.is_none()) {
+            source.details.suspension = None;
+            return Ok(vec![source]);
         }
-        return Err(InvalidField::new(
-            "patient",
-            "the patient has already been merged into another one; undo that merge with \
-             `pacsvault patient merge --undo`, or merge the surviving patient",
-        )
-        .into());
+        if is_curator {
+            return Err(InvalidField::new(
+                "patient",
+                "the patient has already been merged into another one; undo that merge with \
+                 `pacsvault patient merge --undo`, or merge the surviving patient",
+            )
+            .into());
+        }
+        if source.affects_studies()? {
+            source.suspend(target_id, stated);
+            return Ok(vec![source]);
+        }
+        source.start_over();
     }
-    let is_reversal = target_chain.contains(&source.pseudonym);
-    // An ID that was assigned in error is often given to its real owner afterward. That person's
-    // images must not follow the earlier merge.
-    if requester == Requester::Reconciler && target.merged_into.is_some() && !is_reversal {
-        return Err(retired_id_error("merge_into"));
+    if target_chain.contains(&source.pseudonym) {
+        if !is_curator && target.details.suspension.is_some() {
+            target.suspend(&source.id, stated);
+            return Ok(vec![target]);
+        }
+        target.unlink();
     }
-    let source_members = patients::with_aliases(view, tenant, &source.pseudonym)?;
-    let source_census = Census::of(registry, &source_members)?;
-    let target_members = patients::with_aliases(view, tenant, &target.pseudonym)?;
-    let target_census = Census::of(registry, &target_members)?;
-    if requester == Requester::Curator || !is_complete(values) {
-        source_census.check_unambiguous("merge the source patient")?;
-        target_census.check_unambiguous("merge into the target patient")?;
+    source.adopt_first_instance(&stated)?;
+    if target.merged_into.is_none() {
+        if is_curator || !target.doubts_first_instance(&stated)? {
+            target.adopt_first_instance(&stated)?;
+        }
+        // Later instances of the target are compared with what those of the source now show.
+        if target.current().is_none() {
+            target.add_statement(&source.current().unwrap_or_default().with(claim.values))?;
+        }
     }
-
-    let target_aliases = &target_members[1..];
-    let mut merged = target.inherited_attributes(registry, &target_census, target_aliases)?;
-    overwrite(&mut merged, values);
-    source.remember(source.affected_demographics(&source_census, &merged, requester));
+    let resulting = target.current().unwrap_or_default().with(claim.values);
+    let mut merged = target.id.to_attributes();
+    // The updates of the target are applied later, and must leave no trace here if they are undone.
+    let updated = to_attributes(&target.details.updated);
+    let original = target
+        .original_statement()
+        .filter(|first| first.with(&updated) == resulting);
+    let inherited = original.unwrap_or_else(|| resulting.clone());
+    if inherited.has_name() {
+        // An unknown attribute must not keep the value of a temporary identity.
+        merged.extend(inherited.to_attributes());
+    }
+    overwrite(&mut merged, claim.values);
+    if let Some(former) = source.current()
+        && (statements::is_unidentified(&source.details) || claim.vouches_for(&former, &resulting))
+    {
+        statements::identify(
+            &mut source.details.merge_identifications,
+            &former,
+            &inherited,
+        );
+    }
     source.merged_into = Some(target.pseudonym);
     source.details.merged = merged.iter().map(Into::into).collect();
-    if !is_reversal {
-        return Ok(vec![source]);
-    }
-    target.unlink();
     Ok(vec![target, source])
 }
 
-fn any_pair(people: &[Demographics], differ: fn(&Demographics, &Demographics) -> bool) -> bool {
-    people
-        .iter()
-        .any(|left| people.iter().any(|right| differ(left, right)))
-}
-
-/// Returns whether `values` are enough to tell two people with one ID apart.
-fn is_complete(values: &[Attribute]) -> bool {
-    let stated = Demographics::from_attributes(values);
-    stated.has_name() && !stated.birth_date.is_empty()
-}
-
-fn retired_id_error(field: &'static str) -> Error {
-    let reason = "the ID has been merged into another patient, so it may now mean a different \
-                  person; use the surviving ID, or ask a curator to check it with `pacsvault \
-                  patient show`";
-    InvalidField::new(field, reason).into()
-}
-
-fn unmerge(
-    registry: Registry<'_>,
-    mut source: Draft,
+fn unmerge<'a>(
+    mut source: Draft<'a>,
     target: &PatientId,
-) -> Result<Vec<Draft>, Error> {
-    let Some(merged_into) = source.merged_into else {
-        return Ok(Vec::new());
-    };
-    if merged_into != registry.pseudonym(target)? {
-        return Err(InvalidField::new(
-            "unmerge_from",
-            "the patient was merged into a different patient; `pacsvault patient show` lists its \
-             merges",
-        )
-        .into());
+    requester: Requester,
+) -> Result<Draft<'a>, Error> {
+    let registry = source.registry;
+    let chain = patients::merge_chain(registry.view, registry.tenant, &source.pseudonym, None)?;
+    let position = chain.iter().position(|member| {
+        registry
+            .pseudonym(target)
+            .is_ok_and(|target| target == *member)
+    });
+    match (requester, position) {
+        _ if chain.len() == 1 => {}
+        (Requester::Reconciler, None | Some(0)) => {}
+        (Requester::Reconciler, Some(_)) if source.affects_studies()? => {
+            source
+                .details
+                .suspension
+                .get_or_insert_default()
+                .since_millis = Some(0);
+            source.suspend(&source.id.clone(), source.current().unwrap_or_default());
+        }
+        (Requester::Reconciler, Some(_)) => source.unlink(),
+        (Requester::Curator, Some(1)) => {
+            let waiting = source.details.suspension.take().unwrap_or_default().waiting;
+            source.unlink();
+            // The message is not known to describe the earlier instances, so it identifies nobody.
+            if let Some(message) = waiting
+                .iter()
+                .rfind(|message| message.patient == source.id.exact_label())
+            {
+                let mut stated = Demographics::from(message);
+                stated.complete(&source.current().unwrap_or_default());
+                if source.current().as_ref() != Some(&stated) {
+                    source.details.updated =
+                        stated.to_attributes().iter().map(Into::into).collect();
+                    source.add_statement(&stated)?;
+                }
+            }
+        }
+        (Requester::Curator, _) => {
+            return Err(InvalidField::new(
+                "unmerge_from",
+                "the patient was merged into a different patient; `pacsvault patient show` lists its \
+                 merges",
+            )
+            .into());
+        }
     }
-    source.unlink();
-    Ok(vec![source])
+    Ok(source)
 }
 
 /// Checks that `patient` can be written to a DICOM instance.

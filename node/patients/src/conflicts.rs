@@ -2,24 +2,25 @@
 //!
 //! # Invariants
 //!
-//! - An instance that differs from the rule of its patient is a conflict. All others are compared as
-//!   they are presented.
+//! - An instance is *disputed* if the rule of its ID does not confirm it or, without a rule, if it
+//!   contradicts the first instance of that ID. Every visible disputed instance is in an open conflict.
 //! - The ID of a conflict depends only on its evidence. Accepting a conflict closes it for every
 //!   study with the same evidence, and new evidence opens a new conflict.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use pacsvault_catalog::{
-    conflicts, erasure, history, objects, patients, pending_versions, rejections, studies,
+    conflicts, erasure, objects, patients, pending_versions, rejections, studies,
 };
-use pacsvault_dicom::{Agreement, Demographics, Patient, PatientId, correction::is_late};
+use pacsvault_dicom::{Demographics, Patient, PatientId, correction::is_late};
 use pacsvault_model::{
     catalog::{
         CommittedVersion,
         identity::{ConflictId, conflict_kind_name},
         query::ListScope,
+        retention::PSEUDONYM_ID_BYTES,
     },
-    ids::{ObjectScope, Uid, WallMillis},
+    ids::Uid,
     limits::LIST_ROWS_MAX,
     wire::{
         copy_bytes,
@@ -29,14 +30,14 @@ use pacsvault_model::{
 
 use crate::{
     Error,
-    registry::Registry,
+    first_instance::{Instances, STUDY_PATIENTS_MAX, id_of},
+    registry::{Registry, to_summary},
+    statements,
     study::{GroupAttributes, Study, distinct_patients},
 };
 
-/// The number of other studies of the same patient with which a study is compared.
-const COMPARED_STUDIES_MAX: usize = 16;
-/// The number of distinct patients of one study that are compared with other studies.
-const COMPARED_PATIENTS_MAX: usize = 8;
+/// The number of other patients with whom a patient is compared.
+const COMPARED_IDS_MAX: usize = 4;
 /// The number of instances of one study whose UIDs are looked up in other studies.
 const COMPARED_INSTANCES_MAX: usize = 20_000;
 /// The number of reused UIDs of one study that are examined.
@@ -67,17 +68,17 @@ impl Evidence {
     }
 }
 
-/// The result of comparing one patient of a study with what else is known about that identity.
+/// What a reviewer needs to know about a piece of evidence.
 #[derive(Default)]
-struct Comparison {
-    /// The same evidence can involve several studies.
-    findings: Vec<(Evidence, Option<Uid>)>,
-    /// The studies that show the same person. The set is empty if the patient differs from its rule.
-    agreeing: BTreeSet<Uid>,
+pub(crate) struct Finding {
+    /// Another study that it involves.
+    related: Option<Uid>,
+    /// See [`v1::Conflict`].
+    pub disputed: BTreeSet<Patient>,
+    pub statements: Vec<v1::PatientSummary>,
 }
 
-/// The evidence that has been found so far, each with another study that it involves.
-type Findings = BTreeMap<Evidence, Option<Uid>>;
+type Findings = BTreeMap<Evidence, Finding>;
 
 /// Returns the conflicts of `study`, including those that have been accepted.
 ///
@@ -87,25 +88,17 @@ type Findings = BTreeMap<Evidence, Option<Uid>>;
 pub fn find(study: &Study<'_>) -> Result<Vec<v1::ConflictFinding>, Error> {
     let registry = study.registry;
     let received = study.visible_attributes()?;
-    let mut findings =
-        Findings::from_iter(mixed_study(study, &received)?.map(|evidence| (evidence, None)));
-    for patient in distinct_patients(&received)
-        .iter()
-        .take(COMPARED_PATIENTS_MAX)
-    {
-        for (evidence, related) in compare(study, patient)?.findings {
-            findings.entry(evidence).or_insert(related);
-        }
-    }
+    let mut findings = find_for_patients(study, &received)?;
+    findings.extend(mixed_study(study, &received)?.map(|evidence| (evidence, Finding::default())));
     find_duplicates(study, &mut findings)?;
     if !received.is_empty()
         && let Some(erased) = erasure::of_study(registry.view, &study.scope())?
     {
         let facts = BTreeSet::from([study.uid.to_string(), erased.time.0.to_string()]);
         let kind = ConflictKind::ErasedStudy;
-        findings.insert(Evidence { kind, facts }, None);
+        findings.insert(Evidence { kind, facts }, Finding::default());
     }
-    let to_finding = |(evidence, related): (Evidence, Option<Uid>)| {
+    let to_finding = |(evidence, Finding { related, .. }): (Evidence, Finding)| {
         Ok(v1::ConflictFinding {
             id: copy_bytes(&evidence.id(registry)?.0),
             kind: evidence.kind.into(),
@@ -127,7 +120,7 @@ pub fn find(study: &Study<'_>) -> Result<Vec<v1::ConflictFinding>, Error> {
 }
 
 /// Returns the instances of `study` whose patient is the subject of an open conflict: those that
-/// contradict what was known on their arrival, and those that arrived after a reassignment under the
+/// are disputed, and those that arrived after a reassignment under the
 /// former patient.
 ///
 /// # Errors
@@ -137,11 +130,8 @@ pub fn disputed_instances(study: &Study<'_>) -> Result<BTreeSet<Uid>, Error> {
     let registry = study.registry;
     let received = study.visible_attributes()?;
     let mut disputed_patients = BTreeSet::new();
-    for patient in distinct_patients(&received)
-        .into_iter()
-        .take(COMPARED_PATIENTS_MAX)
-    {
-        if is_disputed(study, &patient)? {
+    for (position, patient) in distinct_patients(&received).into_iter().enumerate() {
+        if position >= STUDY_PATIENTS_MAX || is_disputed(study, &patient)? {
             disputed_patients.insert(patient);
         }
     }
@@ -184,27 +174,204 @@ pub fn disputed_instances(study: &Study<'_>) -> Result<BTreeSet<Uid>, Error> {
     Ok(disputed)
 }
 
-/// Without a rule, the person who had the ID first keeps it. One misfiled study therefore does not
-/// withhold a patient's history.
+/// Returns the details of the conflict `id`, if it concerns a patient of `study`.
+pub(crate) fn explain(study: &Study<'_>, id: ConflictId) -> Result<Option<Finding>, Error> {
+    for (evidence, finding) in find_for_patients(study, &study.visible_attributes()?)? {
+        if evidence.id(study.registry)? == id {
+            return Ok(Some(finding));
+        }
+    }
+    Ok(None)
+}
+
 fn is_disputed(study: &Study<'_>, patient: &Patient) -> Result<bool, Error> {
+    let mut findings = Findings::new();
+    find_disputes(study, patient, &mut findings)?;
+    Ok(findings
+        .values()
+        .any(|finding| finding.disputed.contains(patient)))
+}
+
+fn find_for_patients(study: &Study<'_>, received: &[GroupAttributes]) -> Result<Findings, Error> {
+    let mut findings = Findings::new();
+    for patient in distinct_patients(received).iter().take(STUDY_PATIENTS_MAX) {
+        let Some(id) = &patient.id else { continue };
+        find_suspended_merges(study, id, &mut findings)?;
+        if !find_disputes(study, patient, &mut findings)? {
+            find_other_ids(study, id, &patient.demographics, &mut findings)?;
+        }
+    }
+    Ok(findings)
+}
+
+/// Compares `patient` with what is known about its ID, and returns whether that has revealed a conflict.
+fn find_disputes(
+    study: &Study<'_>,
+    patient: &Patient,
+    findings: &mut Findings,
+) -> Result<bool, Error> {
     let registry = study.registry;
-    let stored_at = |uid: &Uid| -> Result<Option<WallMillis>, Error> {
-        let scope = ObjectScope::for_study(registry.tenant, uid.clone());
-        Ok(history::first_stored(registry.view, &scope)?
-            .into_values()
-            .min())
+    let Some(id) = &patient.id else {
+        return Ok(false);
     };
-    let Comparison { findings, agreeing } = compare(study, patient)?;
-    for (evidence, related) in findings {
-        if evidence.kind == ConflictKind::Demographics && evidence.is_open(registry)? {
-            let other_time = stored_at(related.as_ref().unwrap_or(study.uid))?;
-            let own_times: Vec<_> = agreeing.iter().map(stored_at).collect::<Result<_, _>>()?;
-            if own_times.iter().all(|time| *time >= other_time) {
-                return Ok(true);
+    let mut is_found = false;
+    let mut add = |fact: String, received: &Demographics, related: Option<&Uid>, statement| {
+        let evidence = Evidence {
+            kind: ConflictKind::Demographics,
+            facts: BTreeSet::from([id.exact_label(), fact]),
+        };
+        let finding = findings.entry(evidence).or_default();
+        finding.related = related.filter(|uid| *uid != study.uid).cloned();
+        finding.statements = vec![statement];
+        finding.disputed.insert(Patient {
+            id: Some(id.clone()),
+            demographics: received.clone(),
+        });
+        is_found = true;
+    };
+    let received = &patient.demographics;
+    if let Some(rule) = study.view.rules.get(id) {
+        if !rule.confirms(received) {
+            // One message is one conflict, however many descriptions it has left behind.
+            let fact = if rule.has_replaced(received) {
+                String::new()
+            } else {
+                fact(received)
+            };
+            let survivor =
+                PatientId::from_attributes(&rule.attributes).unwrap_or_else(|| id.clone());
+            let current = rule.confirmed.last().cloned().unwrap_or_default();
+            add(
+                fact,
+                received,
+                None,
+                to_summary(survivor.exact_label(), current),
+            );
+        }
+        return Ok(is_found);
+    }
+    // The instances under an ID that has been used again are in the review of its merge.
+    if patients::merge_chain(
+        registry.view,
+        registry.tenant,
+        &registry.pseudonym(id)?,
+        None,
+    )?
+    .len()
+        > 1
+    {
+        return Ok(false);
+    }
+    let instances = Instances::of(registry, id, Some(study.uid))?;
+    let first = || to_summary(id.exact_label(), instances.first.clone());
+    if instances.disputes(registry, received)? {
+        add(
+            fact(received),
+            received,
+            instances.first_study.as_ref(),
+            first(),
+        );
+    } else if instances.first_study.as_ref() == Some(study.uid) {
+        // After a recovery, a later study may have been assessed before this one existed.
+        for other in instances
+            .descriptions
+            .iter()
+            .filter(|other| other.study != *study.uid)
+        {
+            if instances.disputes(registry, &other.received)? {
+                add(
+                    fact(&other.received),
+                    &other.received,
+                    Some(&other.study),
+                    first(),
+                );
             }
         }
     }
-    Ok(false)
+    Ok(is_found)
+}
+
+/// Finds the merges in the group of `id` that are under review. A study of the survivor can be affected
+/// too, if it was ordered while the IDs were merged.
+fn find_suspended_merges(
+    study: &Study<'_>,
+    id: &PatientId,
+    findings: &mut Findings,
+) -> Result<(), Error> {
+    let registry = study.registry;
+    for alias in patients::group(registry.view, registry.tenant, &registry.pseudonym(id)?)?
+        .iter()
+        .skip(1)
+    {
+        let details = match registry.details(alias) {
+            Err(Error::Keys(pacsvault_keys::Error::DecryptionFailed)) => continue,
+            result => result?.unwrap_or_default(),
+        };
+        if let Some(suspension) = details.suspension {
+            let evidence = Evidence {
+                kind: ConflictKind::Merge,
+                facts: BTreeSet::from([details.patient]),
+            };
+            findings.entry(evidence).or_default().statements = suspension.waiting;
+        }
+    }
+    Ok(())
+}
+
+/// Finds the patients under whose ID nobody would look for these instances, although they have the same
+/// name and birth date: a registered one if `id` is not registered, and one with the same ID and another issuer.
+fn find_other_ids(
+    study: &Study<'_>,
+    id: &PatientId,
+    received: &Demographics,
+    findings: &mut Findings,
+) -> Result<(), Error> {
+    let registry @ Registry { view, tenant, .. } = study.registry;
+    let Some(person) = registry.person(&id.issuer, received)? else {
+        return Ok(());
+    };
+    let own = registry.pseudonym(id)?;
+    let is_registered = study.view.rules.contains_key(id);
+    let mut candidates = patients::with_prefix(view, tenant, &own[..PSEUDONYM_ID_BYTES])?;
+    if !is_registered {
+        candidates.extend(patients::registered_as(
+            view,
+            tenant,
+            &person,
+            COMPARED_IDS_MAX,
+        )?);
+    }
+    let group = patients::group(view, tenant, &own)?;
+    candidates.retain(|other| !group.contains(other));
+    for other in candidates.iter().take(COMPARED_IDS_MAX) {
+        let other_id = match id_of(registry, other) {
+            Err(Error::Keys(pacsvault_keys::Error::DecryptionFailed)) => continue,
+            result => result?,
+        };
+        let Some(other_id) = other_id else { continue };
+        let (stated, related) = match registry
+            .details(other)?
+            .as_ref()
+            .and_then(statements::current)
+        {
+            Some(_) if is_registered => continue,
+            Some(stated) => (stated, None),
+            None => {
+                let instances = Instances::of(registry, &other_id, None)?;
+                (instances.first, instances.first_study)
+            }
+        };
+        if received.compare(&stated).agrees() && !registry.is_placeholder(received)? {
+            let evidence = Evidence {
+                kind: ConflictKind::OtherId,
+                facts: BTreeSet::from([id.exact_label(), other_id.exact_label()]),
+            };
+            let finding = findings.entry(evidence).or_default();
+            finding.related = related.filter(|uid| uid != study.uid);
+            finding.statements = vec![to_summary(other_id.exact_label(), stated)];
+        }
+    }
+    Ok(())
 }
 
 fn mixed_study(study: &Study<'_>, received: &[GroupAttributes]) -> Result<Option<Evidence>, Error> {
@@ -215,112 +382,18 @@ fn mixed_study(study: &Study<'_>, received: &[GroupAttributes]) -> Result<Option
     Ok((presented.len() > 1).then_some(Evidence { kind, facts }))
 }
 
-/// Compares `patient` with its rule, and with the other instances that have the same survivor.
-fn compare(study: &Study<'_>, patient: &Patient) -> Result<Comparison, Error> {
-    let registry = study.registry;
-    let mut comparison = Comparison::default();
-    let Some(id) = &patient.id else {
-        return Ok(comparison);
-    };
-    let members = patients::group(registry.view, registry.tenant, &registry.pseudonym(id)?)?;
-    // A placeholder ID can have any number of studies, so only those that are compared are read.
-    let mut scopes = BTreeSet::new();
-    for member in &members {
-        scopes.extend(patients::own_studies(
-            registry.view,
-            registry.tenant,
-            member,
-            COMPARED_STUDIES_MAX + 1,
-        )?);
-    }
-    let mut other_studies = scopes
-        .iter()
-        .filter_map(ObjectScope::study)
-        .filter(|uid| *uid != study.uid);
-    let own = Presentation::of(study, id, &patient.demographics);
-    if let Some(kind) = kind_of(own.agreement) {
-        let facts = BTreeSet::from([fact(id, &patient.demographics)]);
-        comparison
-            .findings
-            .push((Evidence { kind, facts }, other_studies.next().cloned()));
-        return Ok(comparison);
-    }
-    for uid in [study.uid]
-        .into_iter()
-        .chain(other_studies.take(COMPARED_STUDIES_MAX))
-    {
-        let other_study = Study::load_leniently(registry, uid)?;
-        for received in distinct_patients(&other_study.visible_attributes()?)
-            .iter()
-            .take(COMPARED_PATIENTS_MAX)
-        {
-            let Some(other_id) = &received.id else {
-                continue;
-            };
-            let other = Presentation::of(&other_study, other_id, &received.demographics);
-            if other.id != own.id || other.agreement != Agreement::Agrees {
-                continue;
-            }
-            // A rule that knows no demographics would hide that two people were imaged under its ID.
-            let [left, right] = if other_id == id && !own.is_known {
-                [&patient.demographics, &received.demographics]
-            } else {
-                [&own.demographics, &other.demographics]
-            };
-            if let Some(kind) = kind_of(left.compare(std::slice::from_ref(right))) {
-                let facts = BTreeSet::from([fact(&own.id, left), fact(&own.id, right)]);
-                comparison.findings.push((
-                    Evidence { kind, facts },
-                    (uid != study.uid).then(|| uid.clone()),
-                ));
-            } else if left == right || (right.has_name() && !right.birth_date.is_empty()) {
-                comparison.agreeing.insert(uid.clone());
-            }
-        }
-    }
-    Ok(comparison)
-}
-
-/// A patient after the rule of its ID.
-struct Presentation {
-    id: PatientId,
-    demographics: Demographics,
-    agreement: Agreement,
-    /// Whether the rule knows any demographics.
-    is_known: bool,
-}
-
-impl Presentation {
-    fn of(study: &Study<'_>, id: &PatientId, received: &Demographics) -> Self {
-        let known = study.view.rules.get(id).map_or(&[][..], |rule| &rule.known);
-        let attributes = study
-            .view
-            .with_patient_rule([id.to_attributes(), received.to_attributes()].concat());
-        Self {
-            id: PatientId::from_attributes(&attributes).unwrap_or_else(|| id.clone()),
-            demographics: Demographics::from_attributes(&attributes),
-            agreement: received.compare(known),
-            is_known: !known.is_empty(),
-        }
-    }
-}
-
-fn kind_of(agreement: Agreement) -> Option<ConflictKind> {
-    match agreement {
-        Agreement::Agrees => None,
-        Agreement::OtherName => Some(ConflictKind::Name),
-        Agreement::Contradicts => Some(ConflictKind::Demographics),
-    }
-}
-
-fn fact(id: &PatientId, demographics: &Demographics) -> String {
+/// Returns a text that is the same for the usual spellings of `demographics`.
+fn fact(demographics: &Demographics) -> String {
     let Demographics {
         name,
         birth_date,
         sex,
     } = demographics;
-    let name = name.trim_end_matches(['^', '=']).to_lowercase();
-    format!("{id}\\{name}\\{birth_date}\\{sex}")
+    let person = demographics.person_key();
+    format!(
+        "{}\\{sex}",
+        person.unwrap_or_else(|| format!("{name}\\{birth_date}"))
+    )
 }
 
 /// Finds the visible instances whose SOP Instance UID is also visible under another patient.
@@ -354,7 +427,10 @@ fn find_duplicates(study: &Study<'_>, findings: &mut Findings) -> Result<(), Err
         if patients.is_some_and(|(own, other)| own.differs_from(&other)) {
             let facts = BTreeSet::from([study.uid.to_string(), other_uid.to_string()]);
             let kind = ConflictKind::DuplicateInstance;
-            findings.insert(Evidence { kind, facts }, Some(other_uid.clone()));
+            findings
+                .entry(Evidence { kind, facts })
+                .or_default()
+                .related = Some(other_uid.clone());
         }
     }
     Ok(())

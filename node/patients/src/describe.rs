@@ -1,6 +1,6 @@
 //! Describes patients and conflicts for the people who review them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use pacsvault_catalog::{conflicts, patients, pending_versions, retention};
 use pacsvault_dicom::{Demographics, Patient, PatientId, patient_label};
@@ -15,7 +15,10 @@ use pacsvault_model::{
 
 use crate::{
     Error,
-    registry::{Registry, parse_label, to_attributes, to_summary},
+    conflicts::explain,
+    first_instance::{Instances, id_of},
+    registry::{Registry, parse_label, to_summary},
+    statements::{self, to_attributes},
     study::{GroupAttributes, Study, distinct_patients, read_study},
 };
 
@@ -43,28 +46,8 @@ pub fn identify(
         default_issuer.clone_into(&mut patient.issuer);
         return Ok(patient);
     };
-    if let Some(details) = registry.details(&pseudonym)? {
-        return Ok(parse_label(&details.patient)?);
-    }
-    // The record of a merge's source names its target. The first alias is merged directly.
-    let members = patients::with_aliases(registry.view, registry.tenant, &pseudonym)?;
-    if let Some(alias) = members.get(1) {
-        let details = registry.details(alias)?.unwrap_or_default();
-        if let Some(target) = PatientId::from_attributes(&to_attributes(&details.merged)) {
-            return Ok(target);
-        }
-    }
-    for scope in patients::own_studies(registry.view, registry.tenant, &pseudonym, usize::MAX)? {
-        let groups = read_study(registry.view, registry.keyring, &scope, |study| {
-            study.all_attributes()
-        })?;
-        let mut identities = groups
-            .iter()
-            .filter_map(|attributes| PatientId::from_attributes(attributes));
-        let is_match = |other: &PatientId| registry.pseudonym(other).ok() == Some(pseudonym);
-        if let Some(found) = identities.find(is_match) {
-            return Ok(found);
-        }
+    if let Some(found) = id_of(registry, &pseudonym)? {
+        return Ok(found);
     }
     // The patient has only deleted studies, whose corrections were deleted with them.
     if registry.pseudonym(&patient)? == pseudonym {
@@ -78,15 +61,12 @@ pub fn identify(
 /// The demographics in the studies of some patients.
 #[derive(Default)]
 pub struct Census {
-    /// The patients as they were received, after corrections, each with the date of its study. The
-    /// last entry belongs to the most recent study.
-    pub received: BTreeSet<(u64, Patient)>,
+    /// The patients as they were received, after corrections.
+    pub received: BTreeSet<Patient>,
     /// Like `received`, but after merges and updates.
-    pub presented: BTreeSet<(u64, Patient)>,
-    /// The open conflicts between these demographics.
-    pub conflicts: BTreeMap<ConflictId, ConflictKind>,
-    /// The patients of all instances, including rejected and deleted ones, which can become visible again.
-    pub stored: BTreeSet<Patient>,
+    pub presented: BTreeSet<Patient>,
+    /// The open conflicts which suggest that the studies belong to several people.
+    pub conflicts: BTreeSet<ConflictId>,
 }
 
 impl Census {
@@ -103,55 +83,28 @@ impl Census {
             for finding in &assessment.conflicts {
                 if matches!(
                     finding.kind(),
-                    ConflictKind::Demographics | ConflictKind::Name
-                ) && !conflicts::is_accepted(registry.view, registry.tenant, &finding.id)?
-                {
+                    ConflictKind::Demographics | ConflictKind::Merge
+                ) {
                     let id = ConflictId(parse_fixed("id", &finding.id)?);
-                    census.conflicts.insert(id, finding.kind());
+                    census.conflicts.insert(id);
                 }
             }
             let Some(uid) = scope.study().filter(|_| position < PATIENT_STUDIES_MAX) else {
                 continue;
             };
             let study = Study::load_leniently(registry, uid)?;
-            census
-                .stored
-                .extend(distinct_patients(&study.all_attributes()?));
             let mut groups = study.visible_attributes()?;
             groups.retain(|attributes| {
                 PatientId::from_attributes(attributes)
                     .and_then(|patient| registry.pseudonym(&patient).ok())
                     .is_some_and(|patient| members.contains(&patient))
             });
-            let dated = |groups: &[GroupAttributes]| {
-                let patients = distinct_patients(groups).into_iter();
-                patients.map(|patient| (assessment.dated_millis, patient))
-            };
-            census.received.extend(dated(&groups));
-            census.presented.extend(dated(&study.presented(&groups)));
+            census.received.extend(distinct_patients(&groups));
+            census
+                .presented
+                .extend(distinct_patients(&study.presented(&groups)));
         }
         Ok(census)
-    }
-
-    /// Fails if the studies may belong to several people. `operation` completes the sentence
-    /// "cannot ...".
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::Ambiguous`] if there is an open `demographics` conflict.
-    pub fn check_unambiguous(&self, operation: &str) -> Result<(), Error> {
-        let Some((conflict, _)) = self
-            .conflicts
-            .iter()
-            .find(|(_, kind)| **kind == ConflictKind::Demographics)
-        else {
-            return Ok(());
-        };
-        Err(Error::Ambiguous(format!(
-            "cannot {operation}: studies with the same patient ID have different names, birth \
-             dates or sexes, so they may belong to several people; review conflict {conflict} with \
-             `pacsvault patient conflict show {conflict}`"
-        )))
     }
 }
 
@@ -172,7 +125,7 @@ pub fn patient(
     for alias in members.iter().skip(1) {
         aliases.extend(registry.details(alias)?.map(|details| details.patient));
     }
-    let rule = registry.rule(patient, None)?.unwrap_or_default();
+    let rule = registry.current_rule(patient)?.unwrap_or_default();
     let survivor = PatientId::from_attributes(&rule.attributes).unwrap_or_else(|| patient.clone());
     let mut history = Vec::new();
     for state in patients::record(view, tenant, &pseudonym)?.states {
@@ -189,8 +142,22 @@ pub fn patient(
             reason: details.reason,
         });
     }
-    let [received, presented] = [census.received, census.presented]
-        .map(|dated| summarize(dated.into_iter().map(|(_, patient)| patient).collect()));
+    let [received, presented] = [census.received, census.presented].map(summarize);
+    let mut details = registry.details(&pseudonym)?.unwrap_or_default();
+    let first = Instances::of(registry, patient, None)?;
+    if details.statements.is_empty() && first.first_study.is_some() {
+        statements::add(
+            &mut details,
+            &first.first,
+            registry.is_placeholder(&first.first)?,
+        );
+    }
+    let current = statements::current(&details).unwrap_or_default();
+    let stated = details
+        .statements
+        .iter()
+        .map(|statement| statements::values(statement.values.as_ref()));
+    let stated = stated.filter(|earlier| !earlier.compare(&current).is_other_person());
     let studies = patients::studies_of(view, tenant, &members)?;
     Ok(v1::PatientDescription {
         patient: patient.exact_label(),
@@ -199,8 +166,12 @@ pub fn patient(
         received,
         presented,
         studies: studies.iter().map(ToString::to_string).collect(),
-        conflicts: census.conflicts.keys().map(ToString::to_string).collect(),
+        conflicts: census.conflicts.iter().map(ToString::to_string).collect(),
         history,
+        statements: stated
+            .map(|values| to_summary(patient.exact_label(), values))
+            .collect(),
+        is_unidentified: statements::is_unidentified(&details),
     })
 }
 
@@ -223,11 +194,17 @@ pub fn conflict(registry: Registry<'_>, id: ConflictId) -> Result<Option<v1::Con
     }
     let mut studies = Vec::new();
     let mut undecided = Vec::new();
+    let mut disputed = BTreeSet::new();
+    let mut statements = Vec::new();
     for uid in uids.into_iter().take(CONFLICT_STUDIES_MAX) {
         let scope = ObjectScope::for_study(registry.tenant, uid);
-        let groups = read_study(registry.view, registry.keyring, &scope, |study| {
-            study.visible_attributes()
+        let (groups, details) = read_study(registry.view, registry.keyring, &scope, |study| {
+            Ok((study.visible_attributes()?, explain(study, id)?))
         })?;
+        if let Some(details) = details {
+            disputed.extend(details.disputed);
+            statements = details.statements;
+        }
         if finding.kind() == ConflictKind::PendingVersion {
             undecided = pending_versions::undecided(registry.view, &scope)?;
         }
@@ -243,6 +220,8 @@ pub fn conflict(registry: Registry<'_>, id: ConflictId) -> Result<Option<v1::Con
         pending_versions: undecided.iter().map(|id| copy_bytes(&id.0)).collect(),
         since_millis: since_millis.unwrap_or_default(),
         studies,
+        disputed: summarize(disputed),
+        statements,
     }))
 }
 

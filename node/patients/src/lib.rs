@@ -6,6 +6,8 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | [`registry`] | Reads the record of a patient, and resolves labels and chains of merges |
+//! | `statements` | Decides which demographics the rule of a patient confirms |
+//! | `first_instance` | Finds the person whom an ID without a statement stands for |
 //! | [`study`] | Computes the outgoing view of a study, and the patients that it contains |
 //! | [`arrival`] | Relates an arriving instance to its study, and finds the senders of a stored one |
 //! | [`conflicts`] | Finds the evidence that an identity may be wrong |
@@ -18,7 +20,9 @@ pub mod assessment;
 pub mod change;
 pub mod conflicts;
 pub mod describe;
+mod first_instance;
 pub mod registry;
+mod statements;
 pub mod study;
 
 use pacsvault_model::{catalog, wire::InvalidField};

@@ -1,12 +1,11 @@
 //! Reads the decrypted records of the patients of one tenant.
 
-use pacsvault_catalog::patients;
+use pacsvault_catalog::{config, patients};
 use pacsvault_dicom::{Demographics, PatientId};
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
     catalog::{
         View,
-        command::Attribute,
         retention::{PSEUDONYM_ID_BYTES, Pseudonym},
     },
     ids::{Tenant, WallMillis},
@@ -14,7 +13,7 @@ use pacsvault_model::{
     wire::{InvalidField, v1},
 };
 
-use crate::Error;
+use crate::{Error, statements};
 
 /// The patients of one tenant.
 #[derive(Clone, Copy)]
@@ -86,36 +85,70 @@ impl Registry<'_> {
             .transpose()
     }
 
-    /// Returns the combined effect of the updates and merges of `patient` and of the patients into
-    /// which it is merged, or `None` if the patient has never been changed.
+    /// Returns whether the tenant's configuration marks `demographics` as those of an unidentified patient.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the configuration cannot be read.
+    pub fn is_placeholder(&self, demographics: &Demographics) -> Result<bool, Error> {
+        let tenant = config::load(self.view)?.tenants.remove(self.tenant);
+        Ok(demographics.is_placeholder(&tenant.unwrap_or_default().placeholder_names))
+    }
+
+    /// Returns the digest under which a patient of `issuer` with these demographics is indexed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the keyring is restricted.
+    pub fn person(
+        &self,
+        issuer: &str,
+        demographics: &Demographics,
+    ) -> Result<Option<Pseudonym>, Error> {
+        // No label contains a backslash.
+        let digest = |key| {
+            self.keyring
+                .pseudonym(self.tenant, &format!("\\{key}@{issuer}"))
+        };
+        Ok(demographics.person_key().map(digest).transpose()?)
+    }
+
+    /// Returns the rule for new studies of `patient`.
     ///
     /// # Errors
     ///
     /// Fails if a record cannot be read or decrypted.
-    pub fn rule(
+    pub fn current_rule(&self, patient: &PatientId) -> Result<Option<PatientRule>, Error> {
+        self.rule(patient, None, &|| Ok(WallMillis(u64::MAX)))
+    }
+
+    /// Returns the combined effect of the statements and merges of `patient` and of the patients into
+    /// which it is merged, or `None` if nothing has been said about the patient. `assigned_at` returns the
+    /// time at which the study was given to the patient.
+    pub(crate) fn rule(
         &self,
         patient: &PatientId,
         as_of: Option<WallMillis>,
+        assigned_at: &dyn Fn() -> Result<WallMillis, Error>,
     ) -> Result<Option<PatientRule>, Error> {
-        let mut rule = PatientRule::default();
-        let first = self.pseudonym(patient)?;
-        for member in patients::merge_chain(self.view, self.tenant, &first, as_of)? {
+        let mut chain = Vec::new();
+        let mut changed_at = WallMillis::default();
+        for member in
+            patients::merge_chain(self.view, self.tenant, &self.pseudonym(patient)?, as_of)?
+        {
             let Some(state) = patients::state(self.view, self.tenant, &member, as_of)? else {
-                continue;
+                break;
             };
             let details = self.decrypt(&member, &state)?;
-            if member == first {
-                rule.known = details.known.iter().map(Into::into).collect();
+            changed_at = changed_at.max(WallMillis(state.time_millis));
+            if let Some(suspension) = &details.suspension
+                && assigned_at()?.0 >= suspension.since_millis.unwrap_or(state.time_millis)
+            {
+                break;
             }
-            overwrite(&mut rule.attributes, &to_attributes(&details.updated));
-            overwrite(&mut rule.attributes, &to_attributes(&details.merged));
-            rule.changed_at = rule.changed_at.max(WallMillis(state.time_millis));
+            chain.push(details);
         }
-        if !rule.known.is_empty() {
-            rule.known
-                .push(Demographics::from_attributes(&rule.attributes));
-        }
-        Ok((rule != PatientRule::default()).then_some(rule))
+        Ok(statements::rule(&chain).map(|rule| PatientRule { changed_at, ..rule }))
     }
 }
 
@@ -127,18 +160,6 @@ impl Registry<'_> {
 pub fn parse_label(label: &str) -> Result<PatientId, InvalidField> {
     PatientId::parse(label)
         .ok_or_else(|| InvalidField::new("patient", "must be ID or ID@ISSUER, with a nonempty ID"))
-}
-
-/// Replaces or adds `values`. Unlike in the attributes of an instance, an empty value is kept,
-/// because it clears an attribute when the rule is applied.
-pub(crate) fn overwrite(attributes: &mut Vec<Attribute>, values: &[Attribute]) {
-    attributes.retain(|attribute| values.iter().all(|value| value.tag != attribute.tag));
-    attributes.extend_from_slice(values);
-    attributes.sort_by_key(|attribute| attribute.tag);
-}
-
-pub(crate) fn to_attributes(messages: &[v1::Attribute]) -> Vec<Attribute> {
-    messages.iter().cloned().map(Attribute::from).collect()
 }
 
 pub(crate) fn to_summary(label: String, demographics: Demographics) -> v1::PatientSummary {

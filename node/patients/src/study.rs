@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use pacsvault_catalog::{history, objects, patients, rejections, studies};
 use pacsvault_dicom::{
-    Patient, PatientId, attribute_value,
+    Demographics, Patient, PatientId, attribute_value,
     correction::{names_instance, parse_target_patients},
     patient_label, tags,
 };
@@ -79,17 +79,59 @@ impl<'a> Study<'a> {
     }
 
     /// Adds the rules of the patients in `groups` to the view.
-    fn load_rules(&mut self, groups: &[GroupAttributes]) -> Result<(), Error> {
-        for id in BTreeSet::from_iter(
-            groups
-                .iter()
-                .filter_map(|group| PatientId::from_attributes(group)),
-        ) {
-            if let Some(rule) = self.registry.rule(&id, self.as_of)? {
-                self.view.rules.insert(id, rule);
+    pub(crate) fn load_rules(&mut self, groups: &[GroupAttributes]) -> Result<(), Error> {
+        let patients = distinct_patients(groups);
+        for id in BTreeSet::from_iter(patients.iter().filter_map(|patient| patient.id.as_ref())) {
+            let assigned_at = || Ok(self.assigned_at(self.first_stored()?.into_values().min()));
+            let Some(mut rule) = self.registry.rule(id, self.as_of, &assigned_at)? else {
+                continue;
+            };
+            // The ID was merged before anything was known about it.
+            if rule.confirmed.is_empty() && rule.unconfirmed.is_empty() {
+                let survivor = Demographics::from_attributes(&rule.attributes);
+                for Patient { demographics, .. } in patients
+                    .iter()
+                    .filter(|patient| patient.id.as_ref() == Some(id))
+                {
+                    let comparison = demographics.compare(&survivor);
+                    if !comparison.is_contradiction()
+                        || comparison.is_new_family_name()
+                        || self.registry.is_placeholder(demographics)?
+                    {
+                        rule.confirmed.push(demographics.clone());
+                    }
+                }
+                rule.confirmed.push(survivor);
             }
+            self.view.rules.insert(id.clone(), rule);
         }
         Ok(())
+    }
+
+    fn first_stored(&self) -> Result<BTreeMap<Bytes, WallMillis>, Error> {
+        Ok(history::first_stored(self.registry.view, &self.scope())?)
+    }
+
+    /// Returns the time since which instances that were stored at `stored_at` have had their patient.
+    fn assigned_at(&self, stored_at: Option<WallMillis>) -> WallMillis {
+        let is_reassigned = PatientId::from_attributes(&self.view.correction).is_some();
+        stored_at
+            .max(is_reassigned.then_some(self.view.corrected_at))
+            .unwrap_or_default()
+    }
+
+    /// Returns the time since which the study has had visible instances of `patient`. This function reads
+    /// every instance.
+    pub(crate) fn arrival_of(&self, patient: &Patient) -> Result<Option<WallMillis>, Error> {
+        let times = self.first_stored()?;
+        let groups = self.visible_groups()?;
+        let attributes = self.decrypt_groups(&groups)?;
+        let own = groups.iter().zip(attributes).filter(|(_, attributes)| {
+            Patient::from_attributes(attributes).as_ref() == Some(patient)
+        });
+        Ok(own
+            .map(|(group, _)| self.assigned_at(times.get(&group.stored.study_attributes).copied()))
+            .min())
     }
 
     /// Like [`Study::load`] for the present, but ignores a correction or a rule that no key can
@@ -194,8 +236,7 @@ impl<'a> Study<'a> {
         if !LOOKUP_TAGS.into_iter().any(is_disputed) {
             return Ok(BTreeMap::new());
         }
-        let view = self.registry.view;
-        Ok(history::first_stored(view, &self.scope())?)
+        self.first_stored()
     }
 
     /// Returns the attributes of each visible group, with the correction but not the rules applied.

@@ -95,7 +95,8 @@ fn conflict_gauges(view: &dyn View) -> Option<Gauges> {
         ConflictKind::Demographics,
         ConflictKind::DuplicateInstance,
         ConflictKind::ErasedStudy,
-        ConflictKind::Name,
+        ConflictKind::Merge,
+        ConflictKind::OtherId,
         ConflictKind::PendingVersion,
     ];
     let to_gauge = |kind| {

@@ -593,8 +593,8 @@ pub const SECTIONS: &[Section] = &[
     Section {
         title: "Patient identity",
         note: "Only the leader exports this metric, and a former leader reports 0. `kind` is \
-               `mixed-study`, `demographics`, `name`, `pending-version`, `duplicate-instance` or \
-               `erased-study`.",
+               `mixed-study`, `demographics`, `merge`, `other-id`, `pending-version`, \
+               `duplicate-instance` or `erased-study`.",
         metrics: &[gauge(
             "pacsvault_identity_conflicts",
             &["kind"],

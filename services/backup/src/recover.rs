@@ -45,7 +45,10 @@ use pacsvault_model::{
     limits::COMMANDS_PER_ENTRY_MAX,
     origin::Principal,
     policy::Policy,
-    wire::v1::{self, host_command::Kind},
+    wire::{
+        decode_framed,
+        v1::{self, host_command::Kind},
+    },
 };
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 use tokio::sync::mpsc;
@@ -248,7 +251,11 @@ impl DisasterRecovery {
             full_policy: true,
         };
         let overview = client.call(request).await?;
-        let mut hosts: Vec<v1::Host> = load_json(&snapshot, metadata::HOSTS_FILE).await?;
+        let mut hosts = Vec::<v1::Host>::new();
+        for text in load_json::<Vec<String>>(&snapshot, metadata::HOSTS_FILE).await? {
+            let bytes = BASE64_STANDARD.decode(text).map_err(corrupt)?;
+            hosts.push(decode_framed("host", &bytes).map_err(corrupt)?);
+        }
         let subject = |host: &v1::Host| hosts::principal(host.role(), &host.name);
         hosts.retain(|host| {
             let is_bound = |other| subject(other) == subject(host);

@@ -137,10 +137,10 @@ impl CachedStudy {
             },
         );
         let mut state = self.state();
-        state.patient = state
-            .patient
-            .take()
-            .or_else(|| Patient::from_attributes(committed.attributes()));
+        // An import stores its correction, which names the new patient, before the instances.
+        if state.patient.is_none() && committed.key().is_instance() {
+            state.patient = Patient::from_attributes(committed.attributes());
+        }
     }
 
     /// Records the current version of an object.

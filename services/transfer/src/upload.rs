@@ -92,9 +92,11 @@ pub struct Options {
     pub default_issuer: Option<String>,
 }
 
-fn is_pending_version(path: &Path, header: &Header) -> bool {
+fn is_alternative(path: &Path, header: &Header) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    name.starts_with(&format!("pending-{}-", header.instance))
+    ["pending", "copy"]
+        .iter()
+        .any(|kind| name.starts_with(&format!("{kind}-{}-", header.instance)))
 }
 
 /// Returns the headers of the DICOM instances that an upload of `paths` would store.
@@ -498,8 +500,8 @@ impl UploadContext<'_> {
         };
         let error = match (parsed, &self.options.bucket) {
             // A download or a restore writes pending versions next to the instances.
-            (Some(Ok(header)), _) if !is_explicit && is_pending_version(&path, &header) => {
-                let reason = "a pending version is stored only if it is named explicitly";
+            (Some(Ok(header)), _) if !is_explicit && is_alternative(&path, &header) => {
+                let reason = "a pending version or a copy is stored only if it is named explicitly";
                 return Ok(Inspection::Skip(reason.to_owned()));
             }
             (Some(Ok(header)), _) => {

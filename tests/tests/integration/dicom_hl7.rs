@@ -5,7 +5,9 @@ use std::{fs, path::Path, process::Command};
 
 use anyhow::{Context, ensure};
 use pacsvault_harness::{Cluster, Gateway, free_ports, output};
-use pacsvault_testkit::{TestCluster, WAIT_TIMEOUT, assertions::ensure_contains, python};
+use pacsvault_testkit::{
+    TestCluster, WAIT_TIMEOUT, assertions::ensure_contains, is_full_run, python,
+};
 use serde_json::json;
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
@@ -20,6 +22,12 @@ const DICOM_PEERS: &str = r#"
     source_addresses = ["127.0.0.1"]
     allow = ["store"]
     issuer = "NORTH"
+    replaced_issuers = ["OLD"]
+
+    [peers.CT]
+    source_addresses = ["127.0.0.1"]
+    allow = ["store", "commit"]
+    storage_commitment = "allow-degraded"
 "#;
 
 fn admin(cluster: &Cluster, arguments: &str) -> anyhow::Result<String> {
@@ -96,7 +104,8 @@ fn run_cases(cluster: &Cluster, cases: &[&str]) -> anyhow::Result<Gateway> {
         .current_dir(&cluster.dir)
         .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/dicom_hl7.py"))
         .arg(endpoints.to_string())
-        .args(cases);
+        .args(cases)
+        .env("FULL", if is_full_run() { "1" } else { "" });
     eprint!("{}", output(&mut script)?);
     Ok(gateway)
 }
@@ -146,5 +155,16 @@ fn hl7_messages_change_patients_only_if_valid_and_authorized() -> anyhow::Result
             let expected = ["ae/HIS", "hl7 not-allowed ae/LAB", "hl7 unknown-identity"];
             Ok(expected.iter().all(|text| records.contains(text)))
         })
+    })
+}
+
+#[test]
+fn month_needs_reviews_only_for_real_mistakes() -> anyhow::Result<()> {
+    TestCluster::start(TMP, 3, 1)?.run(|cluster| {
+        run_cases(
+            &cluster.processes,
+            &["month_needs_reviews_only_for_real_mistakes"],
+        )
+        .map(drop)
     })
 }

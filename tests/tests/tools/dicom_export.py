@@ -98,7 +98,7 @@ class Study:
     def reject(self):
         run_cli(f"study reject {self.uid} --instance {self.rejected} --reason-code patient-safety --yes")
 
-    def merge(self, options=f"PatientName={RIGHT_NAME}"):
+    def merge(self, options=f"PatientName={RIGHT_NAME} --force"):
         run_cli(f"patient merge {self.patient}@NORTH R{self.patient}@NORTH {options} --yes")
 
     def correct(self):

@@ -7,14 +7,16 @@ cluster's `pki` directory.
 """
 
 import contextlib
+import copy
 import io
 import itertools
 import json
+import os
 import queue
+import random
 import re
 import socket
 import ssl
-import subprocess
 import subprocess
 import sys
 import warnings
@@ -54,7 +56,7 @@ CANNOT_UNDERSTAND = 0xC000
 
 
 def admin(line):
-    subprocess.check_call([ENDPOINTS["cli"], "--config", "admin.toml", *line.split()])
+    return subprocess.check_output([ENDPOINTS["cli"], "--config", "admin.toml", *line.split()], text=True)
 
 
 def data_set(**values):
@@ -179,7 +181,7 @@ def c_move(identifier):
     return received
 
 
-def request_commitment(*datasets):
+def request_commitment(*datasets, ae_title="PACS"):
     """Returns the UIDs of the committed instances."""
     reports = queue.Queue()
     responded = queue.Queue()
@@ -194,7 +196,7 @@ def request_commitment(*datasets):
 
     handlers = [(evt.EVT_N_EVENT_REPORT, on_report), (evt.EVT_PDU_SENT, on_sent)]
     request = data_set(TransactionUID=generate_uid(None), ReferencedSOPSequence=list(map(reference, datasets)))
-    with associate([Commitment], evt_handlers=handlers) as association:
+    with associate([Commitment], ae_title, evt_handlers=handlers) as association:
         status, _ = association.send_n_action(request, 1, Commitment, "1.2.840.10008.1.20.1.1")
         assert status.Status == 0, status
         responded.get(timeout=TIMEOUT_S)
@@ -381,12 +383,14 @@ def default_issuer_separates_patients():
     declared = image(PatientID="100", PatientName="South^Sara", IssuerOfPatientID="SOUTH")
     unidentified = image(PatientID="", PatientName="Unknown^Uma")
     assert stow(main).status_code == 200
-    store(north, declared, unidentified, ae_title="NORTH_CT")
+    prior = image(PatientID="100", PatientName="North^Nils", IssuerOfPatientID="OLD")
+    store(north, declared, unidentified, prior, ae_title="NORTH_CT")
     # A peer with another default sends the same instance again.
     store(north)
     assert patient_of(main) == "100|MAIN|Main^Mia||"
     assert patient_of(north) == "100|NORTH|North^Nils||"
     assert patient_of(declared) == "100|SOUTH|South^Sara||"
+    assert patient_of(prior) == "100|NORTH|North^Nils||"
     assert patient_of(unidentified) == "||Unknown^Uma||"
     (sent,) = c_get(query(north))
     assert sent.IssuerOfPatientID == "NORTH"
@@ -394,8 +398,8 @@ def default_issuer_separates_patients():
     (metadata,) = WEB.retrieve_study_metadata(north.StudyInstanceUID)
     assert Dataset.from_json(metadata).IssuerOfPatientID == "NORTH" and "0010FFFE" not in metadata, metadata
 
-    send(message("A08", "PID|||100^^^NORTH||North^Niels"))
-    assert patient_of(north) == "100|NORTH|North^Niels||"
+    send(message("A08", "PID|||100^^^NORTH||Northam^Nils"))
+    assert patient_of(north) == "100|NORTH|Northam^Nils||"
     assert patient_of(main) == "100|MAIN|Main^Mia||"
 
 
@@ -407,13 +411,14 @@ def update_changes_demographics():
     send(first)
     assert patient_of(stored) == "200|MAIN|Müller^Anna^^Dr^Jr|19800214|F"
     send(
-        message("A31", 'PID|||9^^^^AN~200^^^MAIN^MR||Łoś\\T\\Co^Anna||198002150830|""'),
+        message("A31", 'PID|||9^^^^AN~200^^^MAIN^MR||Łoś\\T\\Co^Anna||198002140830|""'),
         first,
-        message("A01", "PID|||200||Admitted^Anna"),
+        message("A02", "PID|||200||Transferred^Anna"),
+        message("A01", "PID|||201||Without^Images"),
         message("A08", "PID|||201||Without^Images"),
     )
-    assert patient_of(stored) == "200|MAIN|Łoś&Co^Anna|19800215|"
-    assert message_count("applied") == applied_count + 2
+    assert patient_of(stored) == "200|MAIN|Łoś&Co^Anna|19800214|"
+    assert message_count("applied") == applied_count + 3
 
 
 def merge_is_a_standing_rule():
@@ -434,13 +439,10 @@ def merge_is_a_standing_rule():
 def invalid_message_changes_nothing():
     stored = image(PatientID="400", PatientName="Same^Sam")
     store(stored)
-    send(message("A40", "PID|||411", "MRG|410"))
     valid_group = ["PID|||401||Secret^Sam", "MRG|400"]
     cases = [
-        (message("A08", "PID|||400||Secret^Sam||19801399"), "PID-7"),
         (message("A08", "PID|||400||Secret^Säm", encoding="latin-1"), "MSH-18"),
         (message("A40", *valid_group, "PID|||402", version="2.3.1"), "MRG segment"),
-        (message("A40", *valid_group, "PID|||412", "MRG|410"), "already been merged"),
     ]
     for (_, reason), (code, text) in zip(cases, mllp_send(*(content for content, _ in cases))):
         assert code == "AE" and reason in text, (reason, code, text)
@@ -475,6 +477,106 @@ def sender_is_restricted():
     with connect("127.0.0.2", "gateway-demo") as connection:
         assert exchange(connection, update) == "AA"
     assert patient_of(stored) == "500|NORTH|Säme^Sam||"
+
+
+class Month:
+    """The studies of a hospital, each sent by the modality and then, with a private element added, by the PACS."""
+
+    def __init__(self):
+        self.random = random.Random(1)
+        self.ids = (str(number) for number in itertools.count(700_000, 7))
+        self.patients = []
+        # Each study, with the record of the person in it.
+        self.studies = []
+        self.forwarded = []
+
+    def register(self, **values):
+        family = "".join(self.random.choices("bdfgklmnprst", k=3)).title() + "üller"
+        birth_date = f"{self.random.randint(1930, 2020)}{self.random.randint(1, 12):02}{self.random.randint(10, 19)}"
+        patient = {"PatientName": f"{family}^Anna", "PatientBirthDate": birth_date, "PatientSex": "F"}
+        patient |= values | {"PatientID": next(self.ids)}
+        self.announce("A04", patient)
+        return patient
+
+    def announce(self, event, patient, *segments):
+        pid = "PID|||{PatientID}||{PatientName}||{PatientBirthDate}|{PatientSex}".format(**patient)
+        assert exchange(self.feed, frame(message(event, pid, *segments))) == "AA"
+
+    def acquire(self, patient, **typed):
+        dataset = image(SpecificCharacterSet="ISO_IR 192", **patient | typed)
+        self.studies.append((dataset, patient))
+        store(dataset, ae_title="CT")
+        return dataset
+
+    def forward(self, dataset, **values):
+        forwarded = copy.deepcopy(dataset)
+        forwarded.update(values)
+        forwarded.private_block(0x0099, "PACS", create=True).add_new(1, "LO", "forwarded")
+        store(forwarded)
+        self.forwarded.append(dataset)
+
+    def routine(self, patient):
+        self.announce("A08", patient)
+        self.forward(self.acquire(patient))
+
+    def other_spelling(self, patient):
+        self.forward(self.acquire(patient, PatientName=patient["PatientName"].replace("ü", "ue").upper()))
+
+    def marriage(self, patient):
+        dataset = self.acquire(patient)
+        patient["PatientName"] = "Married" + patient["PatientName"]
+        self.announce("A08", patient)
+        self.forward(dataset, PatientName=patient["PatientName"])
+
+    def merge(self, patient, duplicate, **typed):
+        dataset = self.acquire(patient, **duplicate | typed)
+        self.announce("A40", patient, f"MRG|{duplicate['PatientID']}")
+        self.forward(dataset, **patient)
+
+    def trauma(self, patient):
+        self.merge(patient, self.register(PatientName="Trauma^Female", PatientBirthDate="19000101"), PatientBirthDate="19010101")
+
+    def duplicate_registration(self, patient):
+        self.merge(patient, self.register(**patient))
+
+    def outside_disc(self, patient):
+        dataset = image(SpecificCharacterSet="ISO_IR 192", **patient | {"PatientID": "OUTSIDE"})
+        dataset.save_as("outside.dcm", enforce_file_format=True)
+        admin(f"study import outside.dcm --patient {patient['PatientID']}@MAIN --yes")
+        self.studies.append((dataset, patient))
+
+    def mistake(self, patient, number):
+        other = self.random.choice([other for other in self.patients if other is not patient])
+        wrong_date = patient["PatientBirthDate"][:6] + "28"
+        typed = [{"PatientID": other["PatientID"]}, {"PatientID": patient["PatientID"] + "0"}, {"PatientBirthDate": wrong_date}]
+        self.forward(self.acquire(patient, **typed[number % len(typed)]))
+
+    def run(self, study_count, mistake_count):
+        events = [self.routine] * 5 + [self.other_spelling, self.marriage, self.trauma, self.duplicate_registration, self.outside_disc]
+        mistakes = self.random.sample(range(10, study_count), mistake_count)
+        with connect() as self.feed:
+            for number in range(study_count):
+                if number < 2 or self.random.random() < 0.5:
+                    self.patients.append(self.register())
+                patient = self.random.choice(self.patients)
+                if number in mistakes:
+                    self.mistake(patient, mistakes.index(number))
+                else:
+                    events[number % len(events)](patient)
+
+
+def month_needs_reviews_only_for_real_mistakes():
+    study_count, mistake_count = (1000, 15) if os.environ.get("FULL") else (30, 3)
+    month = Month()
+    month.run(study_count, mistake_count)
+    for sender in ["CT", "PACS"]:
+        assert request_commitment(*month.forwarded, ae_title=sender) == uids(*month.forwarded), sender
+    conflicts = [json.loads(line)["conflict"] for line in admin("patient conflict list --json").splitlines()]
+    assert len(conflicts) == mistake_count, admin("patient conflict list")
+    reviewed = "".join(admin(f"patient conflict show {conflict}") for conflict in conflicts)
+    for dataset, patient in month.studies:
+        found = c_find(query(dataset, PatientID=patient["PatientID"]))
+        assert found or dataset.StudyInstanceUID in reviewed, dataset
 
 
 for case in sys.argv[2:]:

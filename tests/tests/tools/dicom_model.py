@@ -236,12 +236,15 @@ class Steps:
         return f"store {instance.uid} again"
 
     def merge(self):
-        source = self.choose(patient for patient in self.model.patients if patient not in self.model.merges)
+        unmerged = [patient for patient in self.model.patients if patient not in self.model.merges]
+        # The archive moves only the images of a person whom it knows.
+        if not (source := self.choose(filter(self.model.has_visible_instances, unmerged))):
+            return None
         target = self.choose(patient for patient in self.model.patients if patient != source)
         # The archive copies the demographics from the target's studies if it has any.
         values = "" if self.model.has_visible_instances(target) else demographic_arguments(target)
         self.model.merge(source, target)
-        return self.cli(f"patient merge {source.label} {target.label} {values} --yes")
+        return self.cli(f"patient merge {source.label} {target.label} {values} --force --yes")
 
     def unmerge(self):
         if source := self.choose(self.model.merges):
@@ -284,7 +287,7 @@ class Steps:
                 other.is_named |= other.patient == instance.patient and (not other.rejection or not was_corrected)
             return self.cli(
                 f"study correct {study.uid} --original-patient {instance.patient.label} PatientID={target.id} "
-                f"IssuerOfPatientID={target.issuer} {values} --reason test"
+                f"IssuerOfPatientID={target.issuer} {values} --force --reason test"
             )
 
     def undo_correction(self):

@@ -56,7 +56,7 @@ change_identities() {
   cat added >> outside/studies
   local patient=$(gateway find "StudyInstanceUID=$(study 4)" --json | jq -r .PatientID)
   local instance=$(pacsvault ls "$(study 4)" --json | jq -rs 'first.key | split("/") | last')
-  pacsvault patient merge "$patient@NORTH" SURVIVOR@NORTH 'PatientName=Merged^Mia' --yes
+  pacsvault patient merge "$patient@NORTH" SURVIVOR@NORTH 'PatientName=Merged^Mia' --force --yes
   pacsvault patient update SURVIVOR@NORTH PatientBirthDate=19700131 --yes
   pacsvault retention hold place case-8 --patient SURVIVOR@NORTH --reason "follows the patient"
   pacsvault study reject "$(study 4)" --instance "$instance" --reason-code patient-safety --yes

@@ -328,7 +328,7 @@ def extract(cluster, archive):
     with tarfile.open(archive) as tar:
         tar.extractall()
     for config in Path().rglob("*.toml"):
-        config.write_text(re.sub(r"127\.0\.0\.1:(\d+)", new_address, config.read_text()))
+        config.write_text(re.sub(r"127\.0\.0\.1:([1-9]\d*)", new_address, config.read_text()))
 
 
 def read_files(directory):

@@ -107,7 +107,7 @@ class LifeCycle:
         self.correct(self.reassigned, "WRONG")
         self.correct(self.purged, "FIRST")
         self.correct(self.purged, "SECOND")
-        self.cli(f"patient merge {patient_of(self.merged)} SURVIVOR PatientName=Merged^Mia --yes")
+        self.cli(f"patient merge {patient_of(self.merged)} SURVIVOR PatientName=Merged^Mia --force --yes")
         self.cli(f"study reject {self.merged.uid} --instance {min(self.merged.data_sets)} --reason-code patient-safety --yes")
         self.cli("retention hold place case-17 --patient SURVIVOR")
 

@@ -19,7 +19,8 @@ const RECENT_STUDIES: usize = 20;
 /// The share of choices that are limited to recent studies, so that the actors meet.
 const RECENT_SHARE: f64 = 0.7;
 const NAME_LETTERS: usize = 10;
-const BIRTH_YEARS: Range<u32> = 1930..2020;
+/// Patients differ only in the ID and the family name, so that any two can be merged without a review.
+const BIRTH_DATE: &str = "19700615";
 /// The factors by which a rest differs from its mean.
 const REST_FACTORS: Range<f64> = 0.2..1.8;
 
@@ -83,8 +84,8 @@ impl Actor<'_> {
         let patient = patient.unwrap_or_else(|| Patient {
             id: format!("{PATIENT_ID_PREFIX}{test_id}-{number}"),
             name: self.new_name(),
-            birth_date: format!("{}0615", self.rng.random_range(BIRTH_YEARS)),
-            sex: if self.rng.random() { "F" } else { "M" }.to_owned(),
+            birth_date: BIRTH_DATE.to_owned(),
+            sex: "O".to_owned(),
         });
         let profile = exam.profile();
         let study = Study {

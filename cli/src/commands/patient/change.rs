@@ -4,16 +4,17 @@ use pacsvault_cli_args::{Merge, PatientChange, PatientUpdate};
 use pacsvault_client::{
     Client,
     curation::{
+        assignment::Assignment,
         merge::MergePlan,
         patient::{label_text, parse_values, plan_rows},
     },
 };
-use pacsvault_dicom::DEMOGRAPHIC_TAGS;
+use pacsvault_dicom::{DEMOGRAPHIC_TAGS, Demographics};
 use pacsvault_model::wire::v1::{self, change_patient_request::Change};
-use pacsvault_ports::peer::ErrorCode;
 
 use super::lookup::unknown_patient;
 use crate::{
+    commands::shared::assignment,
     context::Context,
     failure::Failure,
     output::{eprint_line, print_records, report_done, report_dry_run},
@@ -31,6 +32,11 @@ pub async fn merge(context: &Context, args: Merge) -> Result<(), Failure> {
         for warning in plan.warnings.iter().filter(|_| !context.out.json) {
             eprint_line(format!("warning: {warning}"));
         }
+        assignment::check(
+            &plan.assignment,
+            args.confirmation.yes,
+            args.confirmation.force,
+        )?;
         if !args.confirmation.yes {
             return report_dry_run(context.out);
         }
@@ -52,12 +58,7 @@ pub async fn update(context: &Context, args: PatientUpdate) -> Result<(), Failur
     };
     let plan = client.patients().change(request.clone()).await?;
     let patient = describe(&client, &plan.patient).await?;
-    if patient.survivor != patient.patient && !args.undo {
-        let message = "cannot update the patient: it has been merged into another one";
-        return Err(Failure::new(ErrorCode::InvalidArgument, message)
-            .with_hint("update the surviving patient, which `pacsvault patient show` names"));
-    }
-    if !plan.changed && patient.studies.is_empty() && patient.history.is_empty() {
+    if patient.studies.is_empty() && patient.history.is_empty() {
         return Err(unknown_patient());
     }
     let new_demographics = if args.undo {
@@ -78,12 +79,25 @@ pub async fn update(context: &Context, args: PatientUpdate) -> Result<(), Failur
         let message = format!("\nPatient {label} already has these demographics.");
         return report_done(context.out, message);
     }
+    let current = patient
+        .statements
+        .last()
+        .map(Demographics::from)
+        .unwrap_or_default();
+    let values = Vec::from_iter(request.demographics.iter().cloned().map(Into::into));
+    let overrides_contradiction =
+        !patient.is_unidentified && current.compare(&current.with(&values)).is_other_person();
+    if overrides_contradiction {
+        let difference = Assignment::new([current.clone()], &[current.with(&values)]);
+        assignment::check(&difference, args.confirmation.yes, args.confirmation.force)?;
+    }
     if !args.confirmation.yes {
         return report_dry_run(context.out);
     }
     let confirmed = v1::ChangePatientRequest {
         patient: plan.patient,
         dry_run: false,
+        overrides_contradiction,
         ..request
     };
     client.patients().change(confirmed).await?;

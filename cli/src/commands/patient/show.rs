@@ -42,6 +42,7 @@ pub async fn run(context: &Context, label: &str) -> Result<(), Failure> {
     let history = Vec::from_iter(history.into_iter().map(|(_, row)| row));
     let mut demographics = Vec::new();
     for (state, summaries) in [
+        ("stated", &patient.statements),
         ("presented", &patient.presented),
         ("received", &patient.received),
     ] {

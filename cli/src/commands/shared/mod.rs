@@ -1,5 +1,6 @@
 //! Code that the handlers of several command groups use.
 
+pub mod assignment;
 pub mod destructive;
 pub mod drain;
 pub mod erasure;

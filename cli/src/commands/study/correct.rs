@@ -13,6 +13,7 @@ use pacsvault_model::catalog::{CommittedVersion, command::Attribute};
 use serde_json::{Map, Value, json};
 
 use crate::{
+    commands::shared::assignment,
     context::Context,
     failure::Failure,
     output::{Listing, Row, eprint_line, time_text},
@@ -132,6 +133,7 @@ pub async fn correct(context: &Context, args: Correct) -> Result<(), Failure> {
             let correction = study
                 .plan(&client, &args.values, &args.original_patients)
                 .await?;
+            assignment::check(&correction.assignment, true, args.force)?;
             if let Some(warning) = correction.warning {
                 eprint_line(format!("warning: {warning}"));
             }

@@ -9,7 +9,7 @@ use pacsvault_dicom::Patient;
 use pacsvault_transfer::upload::{Options, read_headers};
 
 use crate::{
-    commands::object::put,
+    commands::{object::put, shared::assignment},
     context::Context,
     failure::Failure,
     output::{eprint_line, print_records, report_dry_run},
@@ -35,9 +35,10 @@ pub async fn run(context: &Context, args: StudyImport) -> Result<(), Failure> {
     let import = Import::preview(&client, instances.collect(), &issuer).await?;
     print_records(context.out, &FIELDS, import.rows.clone());
     if let Some(label) = &args.patient {
-        let values = import.local_patient(&client, label).await?;
+        let (values, differences) = import.local_patient(&client, label).await?;
         let target = summary_of(Patient::from_attributes(&values).as_ref());
         eprint_line(format!("\nAssign to {}", patient_text(&target)));
+        assignment::check(&differences, args.yes, args.force)?;
         if args.yes {
             import.assign(&client, &values).await?;
         }

@@ -2,7 +2,10 @@
 //! study presents.
 
 use pacsvault_cli_args::{InstanceSelection, ReasonCode};
-use pacsvault_client::curation::patient::{patient_text, series_rows, summary_of, with_patient};
+use pacsvault_client::curation::{
+    assignment::Assignment,
+    patient::{patient_text, series_rows, summary_of, with_patient},
+};
 use pacsvault_client::identity::{
     Selection,
     rejection::{Reinstatement, Rejection},
@@ -16,7 +19,7 @@ use pacsvault_model::{
 use serde_json::{Value, json};
 
 use crate::{
-    commands::shared::jobs,
+    commands::shared::{assignment, jobs},
     context::Context,
     failure::Failure,
     output::{Report, count_text, eprint_line, print_records, report_done, report_dry_run},
@@ -95,6 +98,7 @@ pub async fn relocate(
     context: &Context,
     selection: InstanceSelection,
     target: Option<Uid>,
+    force: bool,
     yes: bool,
 ) -> Result<(), Failure> {
     let client = context.connect()?;
@@ -131,6 +135,17 @@ pub async fn relocate(
         };
         let patient = patient_text(&patient);
         out.print_line(format!("\nTarget: {kind} {study} of patient {patient}"));
+    }
+    if let Some(patient) = relocation.target_patient().filter(|_| target.is_some()) {
+        let received = relocation
+            .series()
+            .into_iter()
+            .filter_map(|series| Some(series.patient?.demographics));
+        assignment::check(
+            &Assignment::new(received, &[patient.demographics]),
+            yes,
+            force,
+        )?;
     }
     if !yes {
         return report_dry_run(out);

@@ -52,9 +52,12 @@ pub async fn run(context: &Context, command: Study) -> Result<(), Failure> {
         Study::Move {
             selection,
             target,
+            force,
             yes,
-        } => instances::relocate(context, selection, Some(target), yes).await,
-        Study::Split { selection, yes } => instances::relocate(context, selection, None, yes).await,
+        } => instances::relocate(context, selection, Some(target), force, yes).await,
+        Study::Split { selection, yes } => {
+            instances::relocate(context, selection, None, false, yes).await
+        }
         Study::History { study } => history::run(context, study).await,
         Study::SetProfile {
             study,

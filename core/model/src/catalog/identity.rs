@@ -47,12 +47,16 @@ pub enum IdentityChange {
 }
 
 /// The new state of one patient.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PatientChange {
     pub patient: Pseudonym,
     /// The revision on which the change is based.
     pub revision: u64,
     pub merged_into: Option<Pseudonym>,
+    /// A keyed digest of the issuer, the name and the birth date.
+    pub person: Option<Pseudonym>,
+    /// Whether the new state changes no instance.
+    pub is_passive: bool,
     /// The encrypted `v1::PatientDetails`.
     pub details: Bytes,
 }
@@ -125,7 +129,8 @@ pub fn conflict_kind_name(kind: v1::ConflictKind) -> &'static str {
         v1::ConflictKind::Demographics => "demographics",
         v1::ConflictKind::DuplicateInstance => "duplicate-instance",
         v1::ConflictKind::ErasedStudy => "erased-study",
-        v1::ConflictKind::Name => "name",
+        v1::ConflictKind::Merge => "merge",
+        v1::ConflictKind::OtherId => "other-id",
         v1::ConflictKind::PendingVersion => "pending-version",
     }
 }

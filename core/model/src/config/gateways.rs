@@ -96,6 +96,9 @@ section! {
         /// The home issuer: the Issuer of Patient ID for IDs that are stored or searched without one. It
         /// does not affect instances that are already stored.
         issuer: String = String::new() => check_issuer;
+        /// The names of unidentified patients. A name matches if it has all words of an entry, each with or
+        /// without a number after it. When such a patient is identified, the instances follow without a review.
+        placeholder_names: Vec<String> = PLACEHOLDER_NAMES.map(str::to_owned).to_vec();
     }
 }
 
@@ -115,6 +118,9 @@ section! {
         /// The issuer of the patient IDs that the peer stores or queries without one. The default is the home
         /// issuer of the tenant, and an empty value assigns none.
         issuer: Option<String> = None => optional(check_issuer);
+        /// The issuers in the peer's instances that are replaced with `issuer`, such as that of a former
+        /// archive. `*` replaces all.
+        replaced_issuers: Vec<String> = Vec::new();
         /// The profile for the instances that the peer stores, instead of the cluster's default.
         profile: Option<ProfileName> = None;
         /// Accepts private SOP classes and transfer syntaxes from the peer.
@@ -147,6 +153,19 @@ section! {
         ae_title: String = "other".to_owned();
     }
 }
+
+/// The default of [`TenantConfig::placeholder_names`].
+const PLACEHOLDER_NAMES: [&str; 9] = [
+    "anonymous",
+    "emergency",
+    "notfall",
+    "temp",
+    "temporary",
+    "trauma",
+    "unbekannt",
+    "unidentified",
+    "unknown",
+];
 
 /// A right of a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]

@@ -198,6 +198,11 @@ fn encode_change(change: PatientChange) -> v1::PatientChange {
         state: Some(v1::PatientState {
             merged_into: merged_into.unwrap_or_default(),
             details: change.details,
+            person: change
+                .person
+                .map(|person| copy_bytes(&person))
+                .unwrap_or_default(),
+            is_passive: change.is_passive,
             ..v1::PatientState::default()
         }),
     }
@@ -215,6 +220,8 @@ fn parse_change(message: v1::PatientChange) -> Parsed<PatientChange> {
         patient: parse_fixed("patient", &message.patient)?,
         revision: message.revision,
         merged_into: parse_merge_target(&state)?,
+        person: Pseudonym::try_from(&state.person[..]).ok(),
+        is_passive: state.is_passive,
         details: state.details,
     })
 }

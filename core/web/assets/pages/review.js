@@ -79,13 +79,16 @@ function renderConflict(conflict) {
     h("h1", null, conflict.meaning),
     count > 0 && h("p", null, `The decision applies to ${formatCount(count, "pending version")}.`),
     h("div.columns", null, conflict.sides.map((side) => renderSide(conflict, side))),
+    conflict.statements.length > 0 && [h("h2", null, conflict.statements_title), conflict.statements.map((text) => h("p", null, text))],
     can("curate") &&
       h(
         "p.buttons",
         null,
         count > 0
           ? [accept("Keep the current versions", { use_pending: false }), accept("Use the pending versions", { use_pending: true })]
-          : accept("Accept as correct"),
+          : conflict.kind === "merge"
+            ? [renderAction("Undo the merge", () => merge(true)), renderAction("Keep the merge", () => merge(false))]
+            : accept("Accept as correct"),
       ),
   ];
 }

@@ -1,7 +1,8 @@
 //! The protocol of a change: the server's plan first, and then its confirmation.
 //!
 //! A request without `If-Match` changes nothing. It receives status 428, the plan and its digest.
-//! Repeating the request with that digest in `If-Match` makes the change.
+//! Repeating the request with that digest in `If-Match` makes the change. If the plan has `needs_override`,
+//! the digest must be followed by `-override`.
 //!
 //! # Invariants
 //!
@@ -17,7 +18,10 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use bytes::Bytes;
-use pacsvault_client::{Client, curation::patient::with_patient};
+use pacsvault_client::{
+    Client,
+    curation::{assignment::Assignment, patient::with_patient},
+};
 use pacsvault_model::{catalog::Command, wire::v1};
 use pacsvault_net::budget;
 use pacsvault_ports::peer::{ErrorCode, RequestError};
@@ -53,6 +57,7 @@ pub struct Plan {
     pub rows: Vec<Value>,
     pub details: Vec<String>,
     pub warnings: Vec<String>,
+    pub assignment: Assignment,
 }
 
 /// The reason why a handler has not made its change.
@@ -81,14 +86,17 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Change<T> {
 
 impl Confirmation {
     /// Stops the handler unless the user has confirmed this plan.
-    pub fn require(&self, plan: Plan) -> Result<(), Stop> {
+    pub fn require(&self, mut plan: Plan) -> Result<(), Stop> {
+        let needs_override = plan.assignment.is_contradiction;
+        plan.warnings.extend(plan.assignment.differences);
         let mut plan = json!({
             "summary": plan.summary, "columns": plan.columns, "rows": plan.rows,
-            "details": plan.details, "warnings": plan.warnings,
+            "details": plan.details, "warnings": plan.warnings, "needs_override": needs_override,
         });
         let digest = blake3::hash(plan.to_string().as_bytes()).to_string();
+        let suffix = if needs_override { "-override" } else { "" };
         let status = match &self.0 {
-            Some(confirmed) if *confirmed == digest => return Ok(()),
+            Some(confirmed) if confirmed.strip_suffix(suffix) == Some(&digest) => return Ok(()),
             Some(_) => StatusCode::PRECONDITION_FAILED,
             None => StatusCode::PRECONDITION_REQUIRED,
         };

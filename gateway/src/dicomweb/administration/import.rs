@@ -118,11 +118,14 @@ pub async fn begin(
         ..Plan::default()
     };
     if !files.patient.is_empty() {
-        let values = import.local_patient(client, &files.patient).await?;
+        let (values, assignment) = import.local_patient(client, &files.patient).await?;
         let target = patient_text(&summary_of(Patient::from_attributes(&values).as_ref()));
-        confirmation.require(plan(format!(
-            "Import these studies, and assign them to {target}."
-        )))?;
+        confirmation.require(Plan {
+            assignment,
+            ..plan(format!(
+                "Import these studies, and assign them to {target}."
+            ))
+        })?;
         import.assign(client, &values).await?;
     } else if !files.issuer.is_empty() {
         import.check_own_ids()?;

@@ -101,6 +101,8 @@ pub async fn show(
         Err(error) if error.status == StatusCode::FORBIDDEN => value["patients"].clone(),
         sides => sides?.into(),
     };
+    value["statements_title"] = conflicts::statements_title(conflict.kind()).into();
+    value["statements"] = conflict.statements.iter().map(patient_text).collect();
     Ok(Json(value))
 }
 
@@ -201,7 +203,17 @@ pub async fn accept(
     let client = &state.gateway.client;
     let acceptance = Acceptance::plan(client, parse(&id)?, use_pending).await?;
     let versions = count_text(acceptance.pending_versions.len(), "pending version");
-    let mut details = BTreeSet::new();
+    let confirmed = acceptance
+        .conflict
+        .statements
+        .iter()
+        .filter(|_| !acceptance.conflict.disputed.is_empty());
+    let mut details = BTreeSet::from_iter(confirmed.map(|patient| {
+        format!(
+            "This confirms that the images show {}.",
+            patient_text(patient)
+        )
+    }));
     for version in acceptance
         .pending_versions
         .iter()
@@ -226,6 +238,7 @@ pub async fn accept(
         columns: &["name", "patient", "birth_date", "sex", "study"],
         rows: patient_rows(&acceptance.conflict),
         warnings: acceptance.warnings.clone(),
+        ..Plan::default()
     })?;
     acceptance.execute(client, || ()).await?;
     Ok(done("Closed the review."))
@@ -250,7 +263,7 @@ pub async fn merge(
         reason: input.reason,
         ..Default::default()
     };
-    let merge = MergePlan::new(client, request, &input.target, input.undo).await?;
+    let mut merge = MergePlan::new(client, request, &input.target, input.undo).await?;
     if merge.is_needed {
         let summary = if input.undo {
             "Present the studies of the source under their own patient again."
@@ -262,6 +275,7 @@ pub async fn merge(
             columns: &["role", "name", "patient", "birth_date", "sex", "studies"],
             rows: merge.rows.clone(),
             warnings: merge.warnings.iter().map(ToString::to_string).collect(),
+            assignment: std::mem::take(&mut merge.assignment),
             ..Plan::default()
         })?;
     }

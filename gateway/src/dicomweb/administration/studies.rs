@@ -135,6 +135,7 @@ pub async fn correct(
     confirmation.require(Plan {
         details: correction.changes.iter().map(describe).collect(),
         warnings: correction.warning.iter().map(ToString::to_string).collect(),
+        assignment: correction.assignment,
         ..study
             .plan("Correct this study. Its stored files are not modified.")
             .await?

@@ -7,8 +7,8 @@
 //!
 //! - Identifiers are compared exactly. An ID never matches a patient of another issuer, and an ID
 //!   without an issuer never matches a patient who has one.
-//! - All returned studies have the same ID and issuer, and their demographics do not contradict
-//!   each other. Different names come with a warning.
+//! - All returned studies have the same ID and issuer. A study whose patient is disputed is withheld,
+//!   unless the request has its name and birth date. The other studies are not affected.
 //! - A study that also contains another patient is withheld, because its UID retrieves both.
 //! - Error messages contain no attribute values.
 
@@ -16,14 +16,17 @@ use std::collections::BTreeSet;
 
 use axum::http::StatusCode;
 use chrono::{NaiveDate, NaiveTime};
+use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_client::{Attribute, FindLevel};
 use pacsvault_dicom::{
-    Agreement, Demographics, Patient, PatientId, attribute_value,
+    Demographics, Patient, PatientId, attribute_value,
     date_time::{parse_date, parse_time},
     query::add_default_issuer,
     tags,
 };
-use pacsvault_model::study_view::REVIEW_NOTICE;
+use pacsvault_imaging::open::listing::disputed_instances;
+use pacsvault_model::{ids::Uid, study_view::REVIEW_NOTICE};
+use pacsvault_ports::peer::RequestError;
 
 use crate::{
     dicomweb::response::{HttpError, bad_request},
@@ -33,8 +36,8 @@ use crate::{
 
 const STUDIES_MAX: usize = 2_000;
 const SERIES_MAX: usize = 10_000;
-/// Bounds the pairwise comparison of demographics. More variants are treated as several people.
-const DEMOGRAPHIC_VARIANTS_MAX: usize = 64;
+/// The number of studies whose disputes are requested at the same time.
+const CONCURRENT_REQUESTS: usize = 8;
 const VALUE_BYTES_MAX: usize = 256;
 
 /// A search result.
@@ -88,7 +91,6 @@ pub struct Selection {
     pub studies: Vec<Row>,
     /// The number of matching studies that were omitted because their patient is uncertain.
     withheld_count: usize,
-    has_other_names: bool,
 }
 
 impl Selector {
@@ -108,7 +110,12 @@ impl Selector {
         let mut filters = self.filters();
         add_default_issuer(&mut filters, "*");
         let rows = search(gateway, FindLevel::Study, filters, STUDIES_MAX).await?;
-        let mut selection = self.identify(rows)?;
+        let rows = self.exact_matches(rows)?;
+        let mut disputed = BTreeSet::new();
+        if self.patient.is_some() || rows.len() > 1 {
+            disputed = disputed_studies(gateway, &rows).await?;
+        }
+        let mut selection = self.identify(rows, &disputed)?;
         if !selection.studies.is_empty() {
             // A study has one row for each of its patients, and the keys may have matched only one.
             let filters = uid_filters(&selection.studies);
@@ -132,8 +139,8 @@ impl Selector {
         keys.into_iter().filter(|(_, values)| !values.is_empty())
     }
 
-    /// Reduces search results to the exact matches, and checks that they describe one person.
-    fn identify(&self, mut rows: Vec<Row>) -> Result<Selection, HttpError> {
+    /// Reduces search results to the exact matches.
+    fn exact_matches(&self, mut rows: Vec<Row>) -> Result<Vec<Row>, HttpError> {
         for (tag, values) in self.keys() {
             rows.retain(|row| {
                 values
@@ -152,17 +159,32 @@ impl Selector {
             }
             rows.retain(has_issuer);
         }
+        Ok(rows)
+    }
+
+    /// Selects the rows that are known to show the requested patient.
+    fn identify(
+        &self,
+        mut rows: Vec<Row>,
+        disputed: &BTreeSet<String>,
+    ) -> Result<Selection, HttpError> {
         let matching_count = rows.len();
-        let confirmed = rows
-            .iter()
-            .map(|row| Demographics::from_attributes(row))
-            .filter(|stored| self.confirms(stored));
-        let confirmed = Vec::from_iter(BTreeSet::from_iter(confirmed));
+        let is_disputed = |row: &Row| disputed.contains(study_uid(row));
+        let is_confirmed = |row: &Row| self.confirms(&Demographics::from_attributes(row));
+        let confirmed_ids = BTreeSet::from_iter(
+            rows.iter()
+                .filter(|row| !is_disputed(row) && is_confirmed(row))
+                .map(|row| PatientId::from_attributes(row)),
+        );
+        let is_complete = self.demographics.person_key().is_some();
         rows.retain(|row| {
-            let stored = Demographics::from_attributes(row);
-            self.confirms(&stored) || stored.compare(&confirmed) == Agreement::OtherName
+            if is_disputed(row) {
+                is_complete && is_confirmed(row)
+            } else {
+                confirmed_ids.contains(&PatientId::from_attributes(row))
+            }
         });
-        if !is_one_person(&rows) {
+        if !have_one_id(&rows) {
             return Err(conflict(
                 "the matching images may belong to more than one patient; search for the study in \
                  the web application, and report the conflict to the PACS administrator",
@@ -170,15 +192,8 @@ impl Selector {
         }
         rows.sort_by_cached_key(|row| (study_start(row), study_uid(row).to_owned()));
         rows.reverse();
-        let mut variants =
-            BTreeSet::from_iter(rows.iter().map(|row| Demographics::from_attributes(row)));
-        variants.insert(self.demographics.clone());
-        let has_other_names = variants
-            .iter()
-            .any(|own| variants.iter().any(|other| own.has_other_name(other)));
         Ok(Selection {
             withheld_count: matching_count - rows.len(),
-            has_other_names,
             studies: rows,
         })
     }
@@ -188,7 +203,7 @@ impl Selector {
         let expected = &self.demographics;
         (expected.name.is_empty() || stored.has_name())
             && (expected.birth_date.is_empty() || !stored.birth_date.is_empty())
-            && !expected.conflicts_with(stored)
+            && !expected.compare(stored).is_contradiction()
     }
 }
 
@@ -208,12 +223,7 @@ impl Selection {
     /// Returns all texts that must accompany the selection.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::from_iter(self.warning());
-        if self.has_other_names {
-            warnings.push(
-                "the studies have different patient names; check that each belongs to this patient"
-                    .to_owned(),
-            );
-        } else if has_open_conflict(&self.studies) {
+        if has_open_conflict(&self.studies) {
             warnings.push(REVIEW_NOTICE.to_owned());
         }
         warnings
@@ -275,18 +285,30 @@ fn has_same_patient(left: &[Attribute], right: &[Attribute]) -> bool {
     Patient::from_attributes(left) == Patient::from_attributes(right)
 }
 
-fn is_one_person(rows: &[Row]) -> bool {
+fn have_one_id(rows: &[Row]) -> bool {
     if rows.len() <= 1 {
         return true;
     }
     let ids = BTreeSet::from_iter(rows.iter().map(|row| PatientId::from_attributes(row)));
-    let variants = BTreeSet::from_iter(rows.iter().map(|row| Demographics::from_attributes(row)));
-    // Every pair is compared, because a study without demographics is compatible with any person.
-    let has_conflict = |own: &Demographics| variants.iter().any(|other| own.contradicts(other));
-    ids.len() == 1
-        && !ids.contains(&None)
-        && variants.len() <= DEMOGRAPHIC_VARIANTS_MAX
-        && !variants.iter().any(has_conflict)
+    ids.len() == 1 && !ids.contains(&None)
+}
+
+/// Returns the UIDs of the studies in `rows` that have instances whose patient is disputed.
+async fn disputed_studies(
+    gateway: &Gateway,
+    rows: &[Row],
+) -> Result<BTreeSet<String>, RequestError> {
+    let uids =
+        BTreeSet::<Uid>::from_iter(rows.iter().filter_map(|row| study_uid(row).parse().ok()));
+    stream::iter(uids)
+        .map(|uid| async move {
+            let instances = disputed_instances(&gateway.client, gateway.tenant(), &uid).await?;
+            Ok::<_, RequestError>((!instances.is_empty()).then(|| uid.to_string()))
+        })
+        .buffer_unordered(CONCURRENT_REQUESTS)
+        .try_filter_map(|uid| std::future::ready(Ok(uid)))
+        .try_collect()
+        .await
 }
 
 fn list_filter<'a>(tag: u32, values: impl Iterator<Item = &'a str>) -> Attribute {
@@ -358,9 +380,15 @@ mod tests {
         }
     }
 
-    /// Returns the concatenated UIDs of the selected studies, or `None` for a conflict.
+    /// Returns the concatenated UIDs of the selected studies, or `None` for a conflict. Study 9 is disputed.
     fn selected(selector: &Selector, stored: &str) -> Option<String> {
-        let studies = selector.identify(rows(stored)).ok()?.studies;
+        let studies = selector
+            .identify(
+                selector.exact_matches(rows(stored)).ok()?,
+                &BTreeSet::from(["9".to_owned()]),
+            )
+            .ok()?
+            .studies;
         Some(studies.iter().map(|row| study_uid(row)).collect())
     }
 
@@ -381,40 +409,26 @@ mod tests {
 
     #[test]
     fn studies_of_possibly_different_people_are_a_conflict() {
-        for stored in [
-            "1/P 2/Q",
-            "1/P/A 2/P",
-            "1///Doe 2///Doe",
-            "1/P 2/P//Doe^Ann 3/P//Roe^Bob",
-            "1/P//Doe/19500101 2/P//Doe/19800101",
-        ] {
+        for stored in ["1/P 2/Q", "1/P/A 2/P", "1///Doe 2///Doe"] {
             assert_eq!(selected(&Selector::default(), stored), None, "{stored}");
         }
-        let variants = "1/P//Doe^Ann 2/P//DOE^ANN^MARIE";
-        assert!(selected(&Selector::default(), variants).is_some());
     }
 
     #[test]
-    fn other_name_is_returned_with_a_warning() {
-        for stated_name in ["", "Jones"] {
+    fn doubt_withholds_only_the_doubtful_study() {
+        let stored = "1/P//Doe/19500101 2/P//Doe 9/P//Doe/19800101";
+        for (name, birth_date, expected) in [
+            ("", "", "21"),
+            ("", "19500101", "21"),
+            ("", "19800101", ""),
+            ("Doe", "19800101", "9"),
+            ("Roe", "", ""),
+        ] {
             let mut selector = patient(None);
-            stated_name.clone_into(&mut selector.demographics.name);
-            let selection = selector
-                .identify(rows("1/P//Smith/19800101/F 2/P//Jones/19800101/F"))
-                .ok();
-            assert!(
-                selection
-                    .is_some_and(|found| found.studies.len() == 2 && found.warnings().len() == 1)
-            );
+            name.clone_into(&mut selector.demographics.name);
+            birth_date.clone_into(&mut selector.demographics.birth_date);
+            assert_eq!(selected(&selector, stored).as_deref(), Some(expected));
         }
-    }
-
-    #[test]
-    fn stated_birth_date_must_be_confirmed() {
-        let mut selector = patient(None);
-        selector.demographics.birth_date = "19500101".to_owned();
-        let stored = "1/P//Doe/19500101 2/P//Doe/19800101 3/P//Doe";
-        assert_eq!(selected(&selector, stored).as_deref(), Some("1"));
     }
 
     #[test]
@@ -422,7 +436,6 @@ mod tests {
         let mut selection = Selection {
             studies: rows("1/P 2/P 3/P"),
             withheld_count: 0,
-            has_other_names: false,
         };
         selection.withhold_mixed_studies(&rows("1/P 2/P 2/Q 3/Q"));
         assert_eq!(selection.studies, rows("1/P"));

@@ -120,10 +120,19 @@ fn change_patient(
         None => "unmerge-patient",
     };
     let merged_into = change.merged_into.map(|target| copy_bytes(&target));
+    let changes_view =
+        !change.is_passive || record.states.last().is_some_and(|old| !old.is_passive);
+    // The conflicts of a study can depend on any patient in its group.
+    let mut group = patients::group(txn.overlay, tenant, &change.patient)?;
     record.revision += 1;
     record.states.push(v1::PatientState {
         merged_into: merged_into.unwrap_or_default(),
         details: change.details.clone(),
+        person: change
+            .person
+            .map(|person| copy_bytes(&person))
+            .unwrap_or_default(),
+        is_passive: change.is_passive,
         time_millis: txn.context.time.0,
         changed_by: txn.context.origin.authenticated_subject(),
     });
@@ -135,17 +144,24 @@ fn change_patient(
     // those reasons can be erased.
     let tenant_scope = ObjectScope::for_tenant(tenant);
     txn.record(AuditEvent::new(action, Some(tenant_scope), ""));
+    group.extend(patients::group(txn.overlay, tenant, &change.patient)?);
+    for study in patients::studies_of(txn.overlay, tenant, &group)? {
+        retention::queue_recheck(txn.overlay, txn.context, &study)?;
+        retention::recheck_dependents(txn, &study)?;
+    }
     let members = patients::with_aliases(txn.overlay, tenant, &change.patient)?;
     for study in patients::studies_of(txn.overlay, tenant, &members)? {
-        studies::mark_view_changed(txn.overlay, txn.context, &study)?;
-        retention::queue_recheck(txn.overlay, txn.context, &study)?;
-        feed::record_study(txn, &study, v1::FeedEventType::Corrected)?;
-        // A merge can resolve a conflict that only the study of the other patient has recorded.
-        retention::recheck_dependents(txn, &study)?;
+        if changes_view {
+            studies::mark_view_changed(txn.overlay, txn.context, &study)?;
+            feed::record_study(txn, &study, v1::FeedEventType::Corrected)?;
+        }
         txn.record(AuditEvent {
             reason,
             ..AuditEvent::new(action, Some(study), "")
         });
+    }
+    if !changes_view {
+        return Ok(());
     }
     // A study that has not been assessed may belong to the patient too.
     let unassessed = retention::DueQueue::Changes.read(

@@ -363,6 +363,7 @@ fn update_patient() -> Command {
             revision: 0,
             merged_into: None,
             details: copy_bytes(b"details"),
+            ..PatientChange::default()
         }],
         reason: Bytes::new(),
     })

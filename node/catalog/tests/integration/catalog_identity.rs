@@ -68,7 +68,7 @@ fn is_accepted(outcome: &Outcome) -> bool {
 fn finding(id: u8, related_study: &str) -> v1::ConflictFinding {
     v1::ConflictFinding {
         id: copy_bytes(&[id; 8]),
-        kind: ConflictKind::Demographics.into(),
+        kind: ConflictKind::DuplicateInstance.into(),
         related_study: related_study.to_owned(),
     }
 }
@@ -155,6 +155,7 @@ impl Catalog {
             revision: record.revision,
             merged_into: target.map(pseudonym),
             details: Bytes::from_static(b"details"),
+            ..PatientChange::default()
         }
     }
 
@@ -490,7 +491,11 @@ fn erasure_by_patient_spares_a_study_that_may_belong_to_another() {
     let changes: [fn(&mut Catalog); 4] = [
         |_| (),
         |catalog| drop(catalog.link(1, None)),
-        |catalog| catalog.assess(1, 1, vec![finding(1, "")]),
+        |catalog| {
+            let mut dispute = finding(1, "");
+            dispute.set_kind(ConflictKind::Demographics);
+            catalog.assess(1, 1, vec![dispute]);
+        },
         |catalog| {
             catalog.delete(1);
             catalog.store(1);

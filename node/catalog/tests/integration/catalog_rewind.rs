@@ -276,6 +276,7 @@ fn study_is_withheld_until_its_change_is_decided() {
             revision: 0,
             merged_into: Some([2; 16]),
             details: Bytes::from_static(&[1; 64]),
+            ..PatientChange::default()
         }],
         reason: Bytes::new(),
     };

@@ -339,12 +339,12 @@ fn block_other_people(
     );
     let is_disputed = |summary: &v1::PatientSummary| {
         let own = Demographics::from(summary);
-        people
-            .iter()
-            .any(|(label, other)| **label == summary.patient && own.is_other_person(other))
+        people.iter().any(|(label, other)| {
+            **label == summary.patient && own.compare(other).is_other_person()
+        })
     };
     for (item, own) in items.iter_mut().zip(&summaries) {
-        if let Some(conflict) = conflicts.keys().next() {
+        if let Some(conflict) = conflicts.first() {
             item.blocked_code = ErrorCode::AmbiguousPatient.to_string();
             item.blocked_by = format!(
                 "the patient ID may belong to several people; see `pacsvault patient conflict show {conflict}`, \

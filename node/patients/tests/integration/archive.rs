@@ -11,10 +11,12 @@ use pacsvault_model::{
     catalog::{
         Command, CommitRecord, Outcome,
         command::{Attribute, GovernanceCommand},
+        history::RestorePoint,
         identity::{IdentityChange, IdentityCommand, InstanceRejection},
     },
     documents::{CORRECTION, correction_key},
-    ids::{ClusterId, Digest, LogIndex, ObjectKey, Tenant, Uid, WallMillis},
+    ids::{ClusterId, Digest, LogIndex, ObjectKey, Tenant, Uid, VersionNumber, WallMillis},
+    policy::Policy,
     wire::v1::{self, RejectionReason, change_patient_request::Change},
 };
 use pacsvault_patients::{
@@ -75,6 +77,14 @@ fn format_patient(attributes: &[Attribute]) -> String {
 }
 
 impl Archive {
+    /// Returns an archive whose merges and updates come from an HL7 feed.
+    pub fn with_feed() -> Self {
+        Self {
+            requester: Requester::Reconciler,
+            ..Self::new()
+        }
+    }
+
     pub fn new() -> Self {
         Self {
             replica: Replica::with_cluster(),
@@ -103,8 +113,7 @@ impl Archive {
         assert!(!matches!(outcome, Outcome::Rejected(_)), "{outcome:?}");
     }
 
-    /// Assesses the due studies in the two rounds that a node allows for it. A study with a higher
-    /// number is more recent.
+    /// Assesses the due studies in the two rounds that a node allows for it.
     fn assess(&mut self) {
         let due = |replica: &Replica| {
             retention::DueQueue::Changes
@@ -115,18 +124,13 @@ impl Archive {
             let evaluated_at = LogIndex(self.replica.index);
             let mut commands = Vec::new();
             for (scope, _) in due(&self.replica) {
-                let assess = |study: &Study<'_>| {
-                    let dates = v1::Retention {
-                        dated_millis: study.uid.as_str()[2..].parse().unwrap(),
-                        ..v1::Retention::default()
-                    };
-                    assessment::with_patients(study, dates)
-                };
+                let assess =
+                    |study: &Study<'_>| assessment::with_patients(study, v1::Retention::default());
                 let retention = read_study(&self.replica.state, &self.keyring, &scope, assess);
                 commands.push(GovernanceCommand::Retain {
                     scope,
                     evaluated_at,
-                    policy_version: 0,
+                    policy_version: self.replica.machine.policy().message().version,
                     retention: retention.unwrap(),
                 });
             }
@@ -183,6 +187,41 @@ impl Archive {
         self.assess();
     }
 
+    /// Sets a first policy, before which a deletion bypasses the trash.
+    pub fn enable_trash(&mut self) {
+        let mut policy = Policy::development().message().clone();
+        policy.version = 0;
+        self.apply(GovernanceCommand::SetPolicy(policy.try_into().unwrap()));
+    }
+
+    /// Moves an instance to the trash.
+    pub fn delete(&mut self, study: u8, instance: u8) {
+        let key = instance_key(study, instance);
+        self.apply(Command::Delete { key, version: None });
+        self.assess();
+    }
+
+    /// Returns a deleted instance from the trash.
+    pub fn restore(&mut self, study: u8, instance: u8) {
+        let point = RestorePoint::Version(VersionNumber(1));
+        self.apply(GovernanceCommand::Revert(
+            instance_key(study, instance),
+            point,
+        ));
+        self.assess();
+    }
+
+    /// Confirms the patients of a `demographics` conflict, as a curator who accepts it does.
+    pub fn accept(&mut self, conflict: &v1::Conflict) {
+        let requester = std::mem::replace(&mut self.requester, Requester::Curator);
+        for patient in &conflict.disputed {
+            let values = format!("{}|{}", patient.name, patient.birth_date);
+            self.submit(&request(&patient.patient, Change::Confirm(true), &values))
+                .unwrap();
+        }
+        self.requester = requester;
+    }
+
     /// Erases a study that has only this instance.
     pub fn erase(&mut self, study: u8, instance: u8) {
         let key = instance_key(study, instance);
@@ -210,9 +249,14 @@ impl Archive {
         }));
     }
 
-    /// Plans and applies a request, and returns whether it changed anything.
+    /// Plans and applies a request, and returns whether it changed anything. A curator overrides any
+    /// contradiction.
     pub fn submit(&mut self, request: &v1::ChangePatientRequest) -> Result<bool, Error> {
-        let changes = change::plan(self.registry(), request, self.requester)?.changes;
+        let request = v1::ChangePatientRequest {
+            overrides_contradiction: self.requester == Requester::Curator,
+            ..request.clone()
+        };
+        let changes = change::plan(self.registry(), &request, self.requester)?.changes;
         if changes.is_empty() {
             return Ok(false);
         }

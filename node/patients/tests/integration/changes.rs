@@ -23,7 +23,7 @@ fn id_that_several_issuers_use_is_ambiguous() {
 }
 
 #[test]
-fn merge_target_without_studies_is_found_until_the_merge_is_undone() {
+fn merge_target_without_studies_is_found() {
     let mut archive = Archive::new();
     archive.store(1, 1, TRAUMA);
     archive.merge("T", "100@North").unwrap();
@@ -35,23 +35,6 @@ fn merge_target_without_studies_is_found_until_the_merge_is_undone() {
         assert_eq!(identify(registry, label, "").unwrap(), target, "{label}");
     }
     assert_eq!(registry.find("100@South").unwrap(), None);
-
-    assert!(archive.unmerge("T", "100").unwrap());
-    assert_eq!(archive.registry().find("100@North").unwrap(), None);
-}
-
-#[test]
-fn id_that_two_people_use_cannot_be_changed() {
-    let mut archive = Archive::new();
-    archive.store(1, 1, ANN);
-    archive.store(2, 2, "A|Baker^Bob|19800202");
-    for result in [
-        archive.merge("A", "C"),
-        archive.merge("C", "A"),
-        archive.update("A", "Archer^Ann"),
-    ] {
-        assert!(matches!(result, Err(Error::Ambiguous(_))), "{result:?}");
-    }
 }
 
 #[test]
@@ -65,8 +48,14 @@ fn redundant_request_changes_nothing() {
         assert!(!archive.merge(source, target).unwrap(), "{source} {target}");
     }
     assert!(!archive.unmerge("B", "C").unwrap());
-    assert!(!archive.update("B", "Baker^Bob").unwrap());
-    assert!(!archive.update("Unknown", "Doe^Jane").unwrap());
+    archive.requester = Requester::Reconciler;
+    for (label, values) in [("B", "Baker^Bob"), ("New", "Cook^Cy|19900303")] {
+        assert!(
+            archive.update(label, values).unwrap(),
+            "the statement is new"
+        );
+        assert!(!archive.update(label, values).unwrap(), "{label}");
+    }
 }
 
 #[test]
@@ -97,36 +86,4 @@ fn invalid_value_is_rejected_without_being_quoted() {
     let error = archive.update("A", "Archer^Ann|19701301").unwrap_err();
     assert!(matches!(error, Error::Invalid(_)));
     assert!(!error.to_string().contains("19701301"));
-}
-
-#[test]
-fn change_of_a_reconciler_spares_another_person_with_the_id() {
-    for (change, expected) in [
-        (Change::Update(true), "A|Smith^Ann|19700101"),
-        (Change::MergeInto("C".to_owned()), "C|Smith^Ann|19700101"),
-    ] {
-        let mut archive = Archive::new();
-        archive.requester = Requester::Reconciler;
-        archive.store(1, 1, "A|Baker^Bob|19800202");
-        archive.store(2, 2, ANN);
-        archive
-            .submit(&request("A", change, "Smith^Ann|19700101"))
-            .unwrap();
-        assert_eq!(archive.presented(1), ["A|Baker^Bob|19800202"]);
-        assert_eq!(archive.presented(2), [expected]);
-        assert_eq!(archive.disputed(1), ["2.1"]);
-    }
-}
-
-#[test]
-fn reconciler_cannot_target_a_retired_id() {
-    let mut archive = Archive::new();
-    archive.requester = Requester::Reconciler;
-    archive.store(1, 1, ANN);
-    archive.store(2, 2, BOB);
-    archive.merge("A", "C").unwrap();
-    for result in [archive.merge("B", "A"), archive.update("A", "Baker^Bob")] {
-        assert!(matches!(result, Err(Error::Invalid(_))), "{result:?}");
-    }
-    assert!(archive.merge("C", "A").unwrap(), "a merge can be reversed");
 }

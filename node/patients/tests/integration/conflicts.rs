@@ -1,10 +1,7 @@
 //! Tests the evidence that opens a conflict, and the changes that close it.
 
-use pacsvault_model::{
-    catalog::identity::IdentityChange,
-    wire::v1::{ConflictKind, RejectionReason},
-};
-use pacsvault_patients::{change::Requester, describe};
+use pacsvault_model::wire::v1::{ConflictKind, RejectionReason};
+use pacsvault_patients::describe;
 
 use crate::archive::{ANN, Archive, BOB, TRAUMA, patient_attributes};
 
@@ -64,17 +61,6 @@ fn studies_that_are_assessed_together_are_compared() {
 }
 
 #[test]
-fn update_resolves_a_changed_name() {
-    let mut archive = Archive::new();
-    archive.store(1, 1, ANN);
-    archive.store(2, 2, "A|Smith^Ann|19700101");
-    assert_eq!(archive.conflict_kinds(), [ConflictKind::Name]);
-    archive.requester = Requester::Reconciler;
-    archive.update("A", "Smith^Ann").unwrap();
-    assert!(archive.conflicts().is_empty());
-}
-
-#[test]
 fn merge_does_not_hide_the_reuse_of_a_temporary_id() {
     let mut archive = Archive::new();
     archive.store(1, 1, TRAUMA);
@@ -111,8 +97,7 @@ fn accepted_conflict_reopens_only_for_new_evidence() {
     let mut archive = Archive::new();
     archive.store(1, 1, ANN);
     archive.store(2, 2, BOB_AS_ANN);
-    let id = archive.conflicts()[0].id.parse().unwrap();
-    archive.identity(IdentityChange::AcceptConflict(id));
+    archive.accept(&archive.conflicts()[0]);
     archive.store(3, 3, BOB_AS_ANN);
     assert!(archive.conflicts().is_empty());
     archive.store(4, 4, "A|Cook^Cy|19900303");
@@ -150,6 +135,7 @@ fn demographics_that_a_merge_copied_from_a_misfiled_study_are_a_conflict() {
     archive.store(1, 1, TRAUMA);
     archive.store(2, 2, BOB_AS_ANN);
     archive.merge("T", "A").unwrap();
+    archive.update("B", "Baker^Bob|19800202").unwrap();
     archive.correct(2, "A", BOB);
     archive.store(3, 3, ANN);
     assert_eq!(archive.conflict_kinds(), [ConflictKind::Demographics]);

@@ -6,5 +6,6 @@ mod archive;
 mod catalog_support;
 mod changes;
 mod conflicts;
+mod feed;
 mod model;
 mod view;

@@ -1,133 +1,266 @@
-//! Applies random arrivals and changes, and checks that no image is attributed to another person unless
-//! its own demographics, or a change that names it or its patient, say so.
+//! Applies the random arrivals, messages and repairs of a hospital, and knows who is really in each image.
+//!
+//! An image may go out with other demographics than its person's only if it arrived with them, if a
+//! curator has confirmed them, if it cannot be distinguished from an image of someone who has them, or if
+//! the hospital information system has changed just the name or just the birth date.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use pacsvault_model::wire::v1::change_patient_request::Change;
-use pacsvault_patients::change::Requester;
+use pacsvault_model::wire::v1::{ConflictKind, RejectionReason, change_patient_request::Change};
 use proptest::{collection::vec, prelude::*, sample::select};
 
 use crate::archive::{Archive, request};
 
-/// The first two are twins.
-const PEOPLE: [&str; 4] = [
+type Text = &'static str;
+
+/// Twins, a mother and a daughter with one name, and someone else.
+const PEOPLE: [Text; 5] = [
     "Archer^Ann|19700101",
     "Archer^Bea|19700101",
+    "Cook^Cy|19600303",
     "Cook^Cy|19900303",
-    "Dunn^Di|19600404",
+    "Dunn^Di|19500404",
 ];
-const LABELS: [&str; 4] = ["1@North", "1@South", "2@North", "T@North"];
-
-type Text = &'static str;
+const PLACEHOLDER: Text = "Trauma^One|19000101";
+const LABELS: [Text; 4] = ["1@North", "1@South", "2@North", "3@North"];
 
 #[derive(Debug, Clone, Copy)]
 enum Action {
     Store,
-    Correct,
-    Update,
+    StoreUnidentified,
+    /// Registers a patient, or overwrites the registration.
+    Register,
+    RegisterUnidentified,
     Merge,
     Unmerge,
-    Reset,
+    Correct,
+    Accept,
+    Delete,
+    Restore,
+    /// Hides an image, as a move to another study does.
+    Move,
+    CancelMove,
 }
 
+/// An action, a choice among the images or the conflicts, two labels and a person.
+type Step = (Action, u8, [Text; 2], Text);
+
+/// The only instance of a study.
 struct Image {
-    study: u8,
-    /// The person who was imaged.
-    truth: Text,
-    /// The label and the demographics in the file.
-    received: (Text, Text),
-    /// The same after the correction that names the image.
-    corrected: (Text, Text),
+    person: Text,
+    /// The label and the demographics in the file, or in the correction.
+    label: Text,
+    received: Text,
+    is_deleted: bool,
+    is_moved: bool,
+    is_corrected: bool,
+}
+
+#[derive(Default)]
+struct Hospital {
+    images: Vec<Image>,
+    /// The demographics that messages have given each label.
+    stated: BTreeMap<Text, BTreeSet<Text>>,
+    merges: BTreeSet<(Text, Text)>,
+    /// The label and the demographics of each accepted conflict, and the patient that it showed.
+    accepted: Vec<(String, String, String)>,
 }
 
 proptest! {
     #[test]
-    fn image_keeps_its_person_unless_a_change_names_it(steps in vec(step(), 1..30)) {
-        check(&steps);
+    fn image_never_goes_out_as_another_person(steps in vec(step(), 1..30)) {
+        let mut archive = Archive::with_feed();
+        archive.enable_trash();
+        let mut hospital = Hospital::default();
+        for step in steps {
+            hospital.apply(&mut archive, step);
+            hospital.check(&archive);
+        }
     }
 }
 
-type Step = (Action, u8, [Text; 2], [Text; 2], Requester);
-
 fn step() -> impl Strategy<Value = Step> {
-    use Action::{Correct, Merge, Reset, Store, Unmerge, Update};
+    use Action::*;
+    let actions = vec![
+        Store,
+        Store,
+        Store,
+        StoreUnidentified,
+        Register,
+        Register,
+        Register,
+        RegisterUnidentified,
+        Merge,
+        Merge,
+        Unmerge,
+        Correct,
+        Accept,
+        Delete,
+        Restore,
+        Move,
+        CancelMove,
+    ];
     (
-        select(vec![
-            Store, Store, Store, Store, Correct, Update, Merge, Unmerge, Reset,
-        ]),
-        1..6_u8,
+        select(actions),
+        any::<u8>(),
         [select(&LABELS[..]), select(&LABELS[..])],
-        [select(&PEOPLE[..]), select(&PEOPLE[..])],
-        select(vec![Requester::Curator, Requester::Reconciler]),
+        select(&PEOPLE[..]),
     )
 }
 
-fn check(steps: &[Step]) {
-    let mut archive = Archive::new();
-    let mut images: Vec<Image> = Vec::new();
-    // The patients whom a merge or an update has named.
-    let mut named = BTreeSet::new();
-    for &(action, study, [label, other_label], [person, truth], requester) in steps {
-        archive.requester = requester;
-        let change = match action {
-            Action::Store => {
-                archive.store(
-                    study,
-                    images.len().try_into().unwrap(),
-                    &format!("{label}|{person}"),
-                );
-                images.push(Image {
-                    study,
-                    truth,
-                    received: (label, person),
-                    corrected: (label, person),
-                });
-                None
-            }
-            Action::Correct => {
-                archive.correct(study, label, &format!("{other_label}|{person}"));
-                for image in images.iter_mut().filter(|image| image.study == study) {
-                    image.corrected = if image.received.0 == label {
-                        (other_label, person)
-                    } else {
-                        image.received
-                    };
-                }
-                None
-            }
-            Action::Update => Some(Change::Update(true)),
-            Action::Merge => Some(Change::MergeInto(other_label.to_owned())),
-            Action::Unmerge => Some(Change::UnmergeFrom(other_label.to_owned())),
-            Action::Reset => Some(Change::Reset(true)),
+fn differs_in_one_value(left: &str, right: &str) -> bool {
+    left.split('|')
+        .zip(right.split('|'))
+        .any(|(left, right)| left == right)
+}
+
+impl Hospital {
+    fn apply(&mut self, archive: &mut Archive, (action, choice, [label, other], person): Step) {
+        let count = u8::try_from(self.images.len()).unwrap();
+        let mut send = |label, change, values| {
+            archive
+                .submit(&request(label, change, values))
+                .expect("a valid message is never refused");
         };
-        let is_changed = change.is_some_and(|change| {
-            matches!(archive.submit(&request(label, change, person)), Ok(true))
-        });
-        if is_changed && matches!(action, Action::Update | Action::Merge) {
-            let existing = Vec::from_iter(
-                images
-                    .iter()
-                    .map(|image| image.corrected)
-                    .filter(|patient| patient.0 == label),
-            );
-            // A change to an ID without studies names every person who is imaged under it.
-            named.extend(
-                PEOPLE
-                    .into_iter()
-                    .filter(|other| existing.is_empty() || *other == person)
-                    .map(|other| (label, other)),
-            );
-            named.extend(existing);
+        match action {
+            Action::Register | Action::RegisterUnidentified => {
+                let values = if matches!(action, Action::Register) {
+                    person
+                } else {
+                    PLACEHOLDER
+                };
+                send(label, Change::Update(true), values);
+                self.stated.entry(label).or_default().insert(values);
+            }
+            Action::Merge => {
+                send(label, Change::MergeInto(other.to_owned()), person);
+                send(other, Change::Update(true), person);
+                self.stated.entry(other).or_default().insert(person);
+                self.merges.insert((label, other));
+            }
+            Action::Unmerge => send(label, Change::UnmergeFrom(other.to_owned()), ""),
+            Action::Store | Action::StoreUnidentified => {
+                let received = if matches!(action, Action::Store) {
+                    person
+                } else {
+                    PLACEHOLDER
+                };
+                archive.store(count, count, &format!("{label}|{received}"));
+                self.images.push(Image {
+                    person,
+                    label,
+                    received,
+                    is_deleted: false,
+                    is_moved: false,
+                    is_corrected: false,
+                });
+            }
+            Action::Accept => {
+                let mut conflicts = archive.conflicts();
+                conflicts.retain(|conflict| conflict.kind() == ConflictKind::Demographics);
+                if let Some(conflict) = conflicts.get(usize::from(choice) % conflicts.len().max(1))
+                {
+                    archive.accept(conflict);
+                    let shown = &conflict.statements[0];
+                    for patient in &conflict.disputed {
+                        let values = format!("{}|{}", patient.name, patient.birth_date);
+                        self.accepted.push((
+                            patient.patient.clone(),
+                            values,
+                            format!("{}|{}", shown.name, shown.birth_date),
+                        ));
+                    }
+                }
+            }
+            _ if count > 0 => self.change_image(archive, action, choice % count, label),
+            _ => {}
         }
-        for (number, image) in images.iter().enumerate() {
-            let presented = archive.presented_instance(number);
-            let has_name_of =
-                |person: Text| presented.split('|').nth(1) == person.split('|').next();
+    }
+
+    fn change_image(&mut self, archive: &mut Archive, action: Action, number: u8, label: Text) {
+        let image = &mut self.images[usize::from(number)];
+        match (action, image.is_deleted, image.is_moved) {
+            (Action::Correct, false, false) if !image.is_corrected => {
+                archive.correct(number, image.label, &format!("{label}|{}", image.person));
+                (image.label, image.received) = (label, image.person);
+                image.is_corrected = true;
+            }
+            (Action::Delete, false, _) => {
+                archive.delete(number, number);
+                image.is_deleted = true;
+            }
+            (Action::Restore, true, _) => {
+                archive.restore(number, number);
+                image.is_deleted = false;
+            }
+            (Action::Move, _, false) => {
+                archive.reject(number, number, RejectionReason::IncorrectWorklistEntry);
+                image.is_moved = true;
+            }
+            (Action::CancelMove, _, true) => {
+                archive.reject(number, number, RejectionReason::Withdrawn);
+                image.is_moved = false;
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns `label`, and the patients into which messages have merged it.
+    fn chain(&self, label: Text) -> BTreeSet<Text> {
+        let mut labels = BTreeSet::from([label]);
+        for _ in LABELS {
+            let targets = self
+                .merges
+                .iter()
+                .filter(|(source, _)| labels.contains(source));
+            labels.extend(Vec::from_iter(targets.map(|(_, target)| *target)));
+        }
+        labels
+    }
+
+    fn check(&self, archive: &Archive) {
+        let conflicts = archive.conflicts();
+        for (number, image) in (0..).zip(&self.images) {
+            if image.is_deleted || image.is_moved {
+                continue;
+            }
+            let presented = archive.presented_instance(usize::from(number));
+            let (_, values) = presented.split_once('|').unwrap();
+            let chain = self.chain(image.label);
+            let stated = BTreeSet::from_iter(
+                chain
+                    .iter()
+                    .filter_map(|label| self.stated.get(label))
+                    .flatten()
+                    .copied(),
+            );
+            let is_explained = |origin: &str| {
+                origin == values
+                    || (stated.contains(values) && differs_in_one_value(origin, values))
+            };
+            let is_confirmed = self.accepted.iter().any(|(label, received, shown)| {
+                chain.contains(label.as_str())
+                    && is_explained(shown)
+                    && (differs_in_one_value(received, image.received)
+                        || image.received == PLACEHOLDER)
+            });
+            // Nothing in such an image tells one unidentified patient from another.
+            let is_indistinguishable = image.received == PLACEHOLDER && stated.contains(values);
             assert!(
-                has_name_of(image.truth)
-                    || has_name_of(image.corrected.1)
-                    || named.contains(&image.corrected),
-                "image {number} is {presented}"
+                values == image.person
+                    || is_explained(image.received)
+                    || is_confirmed
+                    || is_indistinguishable,
+                "image {number} of {} is {presented}",
+                image.person
+            );
+            let is_reviewed = conflicts
+                .iter()
+                .flat_map(|conflict| &conflict.studies)
+                .any(|study| study.scope == format!("main/1.{number}"));
+            assert!(
+                archive.disputed(number).is_empty() || is_reviewed,
+                "image {number} is withheld without a review"
             );
         }
     }

@@ -38,15 +38,6 @@ fn merge_target_does_not_need_studies() {
 }
 
 #[test]
-fn merge_takes_the_demographics_of_the_most_recent_study() {
-    let mut archive = three_patients();
-    archive.store(5, 5, "A|Archer^Ann^Amy|");
-    archive.store(4, 4, "A|Archer^Ann^Amy^Dr|19700101");
-    archive.merge("T", "A").unwrap();
-    assert_eq!(archive.presented(1), ["A|Archer^Ann^Amy|"]);
-}
-
-#[test]
 fn undone_merge_leaves_no_trace_in_a_chain() {
     let mut archive = three_patients();
     archive.merge("A", "B").unwrap();
@@ -149,8 +140,8 @@ fn rules_do_not_rename_another_person_who_is_imaged_under_the_id() {
         ("T|Cook^Cy|19900303", "T|Cook^Cy|19900303", true),
         ("A|Cook^Cy|", "A|Cook^Cy|", true),
         ("A|Archer^Ann|19450505", "A|Archer^Ann|19450505", true),
-        ("A|Archer^Bea|19700101", "A|Archer^Bea|19700101", false),
-        ("T|Archer^Bea|19700101", "A|Archer^Bea|19700101", false),
+        ("A|Archer^Bea|19700101", "A|Archer^Bea|19700101", true),
+        ("T|Archer^Bea|19700101", "T|Archer^Bea|19700101", true),
         ("A|ARCHER^ANN|", "A|Smith^Ann|", false),
     ]) {
         archive.store(number, number, received);

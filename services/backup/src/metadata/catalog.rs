@@ -21,7 +21,7 @@ use pacsvault_model::{
     audit::Omitted,
     ids::{ObjectScope, ProfileName, Tenant},
     layout::{self, DurabilityTarget, Failures, profile::Code},
-    wire::v1,
+    wire::{encode_framed, v1},
 };
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 use serde::{Deserialize, Serialize};
@@ -44,7 +44,7 @@ pub const CA_FILE: &str = "catalog/ca.pem";
 pub const CLUSTER_FILE: &str = "catalog/cluster.json";
 /// The file that contains a list of [`LegalHold`].
 pub const HOLDS_FILE: &str = "catalog/holds.json";
-/// The enrolled hosts, people and jobs, with the digests of their keys.
+/// The record of each enrolled host, person and job, in Base64.
 pub const HOSTS_FILE: &str = "catalog/hosts.json";
 pub const POLICY_FILE: &str = "catalog/policy.json";
 /// The settings of the cluster configuration, including the peers.
@@ -249,7 +249,9 @@ pub(crate) async fn export_catalog<E: From<RequestError>>(
     let config = pacsvault_client::cluster_config::get(client).await?;
     emit(new_file(CONFIG_FILE, pretty_json(&config.stored.settings)))?;
     emit(new_file(HOLDS_FILE, pretty_json(&holds)))?;
-    emit(new_file(HOSTS_FILE, pretty_json(&overview.hosts)))?;
+    let encode = |host| BASE64_STANDARD.encode(encode_framed(host));
+    let hosts = Vec::from_iter(overview.hosts.iter().map(encode));
+    emit(new_file(HOSTS_FILE, pretty_json(&hosts)))?;
     emit(new_file(POLICY_FILE, pretty_json(&policy)))?;
     reasons.into_iter().try_for_each(&mut emit)?;
     emit(new_file(REPORTS_FILE, pretty_json(&overview.reports)))

@@ -174,7 +174,8 @@ impl<'a> StudyWriter<'a> {
             (!id.0.is_empty() && id.0 != id.1)
                 || (!issuer.0.is_empty() && !issuer.1.is_empty() && issuer.0 != issuer.1)
                 || Demographics::from_attributes(attributes)
-                    .conflicts_with(&Demographics::from_attributes(&values))
+                    .compare(&Demographics::from_attributes(&values))
+                    .is_contradiction()
         };
         let mut instances = Vec::from_iter(
             files
@@ -188,7 +189,9 @@ impl<'a> StudyWriter<'a> {
             .get_or_insert_with(|| Demographics::from_attributes(&first.header.attributes));
         if instances.is_empty()
             || files.iter().any(|file| {
-                person.contradicts(&Demographics::from_attributes(&file.header.attributes))
+                let comparison =
+                    person.compare(&Demographics::from_attributes(&file.header.attributes));
+                comparison.is_contradiction() && !comparison.is_new_family_name()
             })
         {
             return Ok(());
