@@ -11,7 +11,7 @@ use pacsvault_dicom::{PatientId, attribute_value, tags};
 use pacsvault_imaging::storage::source::Source;
 use pacsvault_model::{
     catalog::CommittedVersion,
-    documents::pending_version_id,
+    documents::{COPY_OF, pending_version_id},
     ids::{ObjectKey, ObjectScope},
     wire::v1,
 };
@@ -121,6 +121,9 @@ pub(super) async fn promote(
         })?;
     let mut header = PutHeader::new(key, "application/dicom");
     header.attributes = pending.attributes().to_vec();
+    header
+        .attributes
+        .retain(|attribute| attribute.tag != COPY_OF);
     header.profile = Some(pending.commit.profile.clone());
     header.declared_digest = pending.digest();
     let file = client

@@ -25,6 +25,9 @@ pub const INSTANCE_COPY: &str = "application/vnd.pacsvault.instance-copy";
 /// A tag that DICOM does not define. Among the catalog attributes of an instance, it indicates that
 /// the Issuer of Patient ID is the default of the sender and is not in the stored file.
 pub const ISSUER_IS_ASSIGNED: u32 = 0x0010_fffe;
+/// A tag that DICOM does not define. A pending version has it if it would be a copy of its instance
+/// but for the patient. The value is the content ID of that instance.
+pub const COPY_OF: u32 = 0xfffd_0000;
 
 /// Returns the object key of a study's correction.
 ///

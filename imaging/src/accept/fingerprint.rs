@@ -52,8 +52,10 @@ const PRIVATE_ELEMENTS_MAX: usize = 200_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Match {
     Same,
-    /// They differ only in private elements that one of them lacks, or in ignored patient attributes.
+    /// They differ only in private elements that one of them lacks.
     Copy,
+    /// Like `Copy`, but the patient attributes also differ.
+    OtherPatient,
     Different,
 }
 
@@ -136,23 +138,23 @@ impl Fingerprint {
         })
     }
 
-    pub fn compare(&self, other: &Self, ignores_patient: bool) -> Match {
+    pub fn compare(&self, other: &Self) -> Match {
         if self.bytes == other.bytes {
             return Match::Same;
         }
         let Some((left, right)) = self.content.as_ref().zip(other.content.as_ref()) else {
             return Match::Different;
         };
-        let has_same_patient = left.patient.finalize() == right.patient.finalize();
         let is_changed = |(key, digest): (&(u64, u32), &blake3::Hash)| {
             right.private.get(key).is_some_and(|other| other != digest)
         };
         if left.standard.finalize() != right.standard.finalize()
-            || !(has_same_patient || ignores_patient)
             || left.private.iter().any(is_changed)
         {
             Match::Different
-        } else if has_same_patient && left.private == right.private {
+        } else if left.patient.finalize() != right.patient.finalize() {
+            Match::OtherPatient
+        } else if left.private == right.private {
             Match::Same
         } else {
             Match::Copy
@@ -354,7 +356,7 @@ mod tests {
             ),
             ("hand", (tags::PATIENT_NAME, ""), Match::Different),
             ("", (tags::STUDY_DESCRIPTION, "head"), Match::Different),
-            ("head", (tags::PATIENT_NAME, "Doe"), Match::Different),
+            ("head", (tags::PATIENT_NAME, "Doe"), Match::OtherPatient),
             ("head", (0x0029_1001, "routed"), Match::Copy),
             ("hand", (0x0029_1001, "routed"), Match::Different),
         ] {
@@ -363,9 +365,7 @@ mod tests {
                 transfer_syntax::IMPLICIT_LITTLE,
             ] {
                 assert_eq!(
-                    fingerprint(value, extra, syntax)
-                        .await
-                        .compare(&reference, false),
+                    fingerprint(value, extra, syntax).await.compare(&reference),
                     expected,
                     "{value} {extra:?} {syntax}"
                 );

@@ -24,7 +24,7 @@ use pacsvault_dicom::{
 };
 use pacsvault_model::{
     catalog::CommittedVersion,
-    documents::{INSTANCE_COPY, PENDING_VERSION, SCRATCH},
+    documents::{COPY_OF, INSTANCE_COPY, PENDING_VERSION, SCRATCH},
     ids::{Digest, ObjectKey, ObjectScope, StudyItem},
     study_view::StudyView,
     wire::v1,
@@ -112,6 +112,7 @@ impl Repeated<'_> {
             Err(error) if forbids_reading(&error) || error.class == Class::NotFound => None,
             result => Some(result?),
         };
+        let mut copy_of = None;
         if let Some(stored) = stored {
             let comparison = Box::pin(self.compare(&stored, spool, size_bytes))
                 .await
@@ -126,7 +127,13 @@ impl Repeated<'_> {
                 let header = self.document(&name, INSTANCE_COPY);
                 self.put(header, spool.open(archive).await?).await?;
             }
-            if comparison != Match::Different {
+            if comparison == Match::OtherPatient {
+                // The message that explains it may still arrive.
+                copy_of = Some(Attribute {
+                    tag: COPY_OF,
+                    value: stored.commit.content_id.to_string(),
+                });
+            } else if comparison != Match::Different {
                 let mut header = self.header.clone();
                 header.attributes = stored.attributes().to_vec();
                 let layout = archive.layout().await?;
@@ -144,10 +151,11 @@ impl Repeated<'_> {
             return Ok((output, false));
         }
         let sender = Digest::of(self.arrival.sender.as_bytes()).to_string();
-        let header = self.document(
+        let mut header = self.document(
             &format!("pending-{}-{sender:.16}.dcm", self.received.instance),
             PENDING_VERSION,
         );
+        header.attributes.extend(copy_of);
         Ok((self.put(header, spool.open(archive).await?).await?, false))
     }
 
@@ -191,8 +199,9 @@ impl Repeated<'_> {
     ) -> io::Result<Match> {
         let attributes = &self.received.attributes;
         let mut edit = None;
-        let mut ignores_patient = false;
-        if !has_same_description(attributes, stored.attributes()) {
+        let mut is_explained = false;
+        let mut is_described_alike = has_same_description(attributes, stored.attributes());
+        if !is_described_alike {
             let request = v1::GetStudyViewRequest {
                 scope: ObjectScope::containing(&self.header.key).to_string(),
                 presented_as: attributes.iter().map(Into::into).collect(),
@@ -203,11 +212,11 @@ impl Repeated<'_> {
                     .await
                     .map_err(io::Error::other)?,
             );
-            ignores_patient = view.explains(&self.header.attributes, stored.attributes());
-            if has_same_description(attributes, &view.attributes(stored.attributes())) {
+            is_explained = view.explains(&self.header.attributes, stored.attributes());
+            is_described_alike =
+                has_same_description(attributes, &view.attributes(stored.attributes()));
+            if is_described_alike {
                 edit = view.edit(stored);
-            } else if !ignores_patient {
-                return Ok(Match::Different);
             }
         }
         let is_same_syntax = syntax_of(stored.attributes()) == syntax_of(&self.header.attributes);
@@ -229,9 +238,13 @@ impl Repeated<'_> {
             let found = self
                 .fingerprint(file, stored.commit.size_bytes, stored.attributes(), decodes)
                 .await?
-                .compare(&received, ignores_patient);
-            if found != Match::Different {
-                return Ok(found);
+                .compare(&received);
+            match found {
+                Match::Different => {}
+                Match::OtherPatient if is_explained => return Ok(Match::Copy),
+                // A fingerprint omits the issuer.
+                _ if !is_described_alike && !is_explained => return Ok(Match::OtherPatient),
+                found => return Ok(found),
             }
         }
         Ok(Match::Different)

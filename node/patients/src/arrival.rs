@@ -1,6 +1,6 @@
 //! Relates an arriving instance to what its study already contains.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pacsvault_catalog::{deliveries, objects, pending_versions, studies};
 use pacsvault_dicom::{
@@ -8,13 +8,17 @@ use pacsvault_dicom::{
 };
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
-    catalog::{CommittedVersion, View, command::Attribute},
+    catalog::{CommittedVersion, View, command::Attribute, identity::ConflictId},
+    documents::{COPY_OF, pending_version_id},
     ids::{ObjectKey, ObjectScope, Uid, WallMillis},
     study_view::{StudyView, assign_issuer},
     wire::v1,
 };
 
-use crate::{Error, study::Study};
+use crate::{
+    Error,
+    study::{Study, read_study},
+};
 
 /// The most views of a study that are compared with a returned instance.
 const VIEWS_MAX: usize = 32;
@@ -113,6 +117,37 @@ pub fn view_that_presented(
     Ok(Some(extended.view).filter(|view| view.explains(&file, &stored)))
 }
 
+/// Returns the IDs of the pending versions of `study` that are copies, because a message that arrived
+/// after them [explains](StudyView::explains) their patient.
+pub(crate) fn explained_copies(study: &Study<'_>) -> Result<BTreeSet<ConflictId>, Error> {
+    let registry = study.registry;
+    let scope = study.scope();
+    let mut candidates = Vec::new();
+    for pending in pending_versions::all(registry.view, &scope)? {
+        let file = match registry.keyring.decrypt_details(&pending.commit) {
+            Err(pacsvault_keys::Error::DecryptionFailed) => continue,
+            result => result?.attributes,
+        };
+        if let Ok(uid) = attribute_value(&file, tags::SOP_INSTANCE_UID).parse()
+            && let Some(current) = stored_instance(registry.view, &scope, &uid)?
+            && current.commit.content_id.to_string() == attribute_value(&file, COPY_OF)
+        {
+            let stored = registry.keyring.decrypt_details(&current.commit)?;
+            candidates.push((pending_version_id(&pending), file, stored.attributes));
+        }
+    }
+    if candidates.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+    let mut extended = Study::load_leniently(registry, study.uid)?;
+    let groups = candidates
+        .iter()
+        .flat_map(|(_, file, stored)| [file.clone(), study.view.corrected_attributes(stored)]);
+    extended.load_rules(&Vec::from_iter(groups))?;
+    candidates.retain(|(_, file, stored)| extended.view.explains(file, stored));
+    Ok(candidates.into_iter().map(|(id, ..)| id).collect())
+}
+
 /// Returns the senders of the instances `keys` of `study`. Only the latest write of a sender counts.
 /// Only a study with pending versions requires the keyring.
 ///
@@ -126,8 +161,13 @@ pub fn senders(
 ) -> Result<Vec<v1::InstanceSenders>, Error> {
     // The writes of each SOP Instance UID, and whether they have the current content.
     let mut pending_writes: BTreeMap<Uid, Vec<_>> = BTreeMap::new();
+    let mut copies = None;
     for pending in pending_versions::all(view, study)? {
         let keyring = keyring.ok_or(pacsvault_keys::Error::DecryptionFailed)?;
+        let copies = match &copies {
+            Some(copies) => copies,
+            None => copies.insert(read_study(view, keyring, study, explained_copies)?),
+        };
         let details = keyring.decrypt_details(&pending.commit)?;
         let Ok(uid) = attribute_value(&details.attributes, tags::SOP_INSTANCE_UID).parse() else {
             continue;
@@ -135,7 +175,7 @@ pub fn senders(
         let is_current = match stored_instance(view, study, &uid)? {
             Some(current) => keyring.decrypt_details(&current.commit)?.digest == details.digest,
             None => false,
-        };
+        } || copies.contains(&pending_version_id(&pending));
         let writes = deliveries::of_version(view, &pending)?
             .into_iter()
             .map(|write| (write, is_current));

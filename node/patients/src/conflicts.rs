@@ -30,6 +30,7 @@ use pacsvault_model::{
 
 use crate::{
     Error,
+    arrival::explained_copies,
     first_instance::{Instances, STUDY_PATIENTS_MAX, id_of},
     registry::{Registry, to_summary},
     statements,
@@ -106,7 +107,9 @@ pub fn find(study: &Study<'_>) -> Result<Vec<v1::ConflictFinding>, Error> {
         })
     };
     let undecided = pending_versions::undecided(registry.view, &study.scope())?;
-    let pending = (!undecided.is_empty()).then(|| v1::ConflictFinding {
+    let copies = explained_copies(study)?;
+    let needs_decision = undecided.iter().any(|id| !copies.contains(id));
+    let pending = needs_decision.then(|| v1::ConflictFinding {
         id: copy_bytes(&pending_versions::conflict_id(&undecided).0),
         kind: ConflictKind::PendingVersion.into(),
         related_study: String::new(),

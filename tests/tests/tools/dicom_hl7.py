@@ -525,13 +525,18 @@ class Month:
     def marriage(self, patient):
         dataset = self.acquire(patient)
         patient["PatientName"] = "Married" + patient["PatientName"]
-        self.announce("A08", patient)
-        self.forward(dataset, PatientName=patient["PatientName"])
+        self.in_either_order(lambda: self.announce("A08", patient), lambda: self.forward(dataset, **patient))
 
     def merge(self, patient, duplicate, **typed):
         dataset = self.acquire(patient, **duplicate | typed)
-        self.announce("A40", patient, f"MRG|{duplicate['PatientID']}")
-        self.forward(dataset, **patient)
+        self.in_either_order(
+            lambda: self.announce("A40", patient, f"MRG|{duplicate['PatientID']}"), lambda: self.forward(dataset, **patient)
+        )
+
+    def in_either_order(self, message, copy):
+        """The PACS receives the same feed, and can be ahead of the archive."""
+        for step in [message, copy] if len(self.studies) // 10 % 2 else [copy, message]:
+            step()
 
     def trauma(self, patient):
         self.merge(patient, self.register(PatientName="Trauma^Female", PatientBirthDate="19000101"), PatientBirthDate="19010101")

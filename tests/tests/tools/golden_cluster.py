@@ -401,6 +401,8 @@ def check_recovery(cluster):
     cluster.run(f"security key restore keys.bundle --out pki {SHARES}")
     cluster.initialize()
     cluster.run("backup recover --repo backup --password-file pki/repository-password --yes")
+    Path("secret").write_text(json.loads(Path("access-key.json").read_text())["secret_access_key"])
+    cluster.run("access key rotate golden --secret-file secret")
     cluster.start("gateway")
     check_contents(cluster)
     cluster.run("security audit verify")

@@ -432,7 +432,7 @@ def lifecycle():
 
     for change, undo in [
         (
-            lambda: run_cli("study correct 1.1 PatientID=P2 --reason mistaken"),
+            lambda: run_cli("study correct 1.1 PatientID=P2 --force --reason mistaken"),
             "study correct 1.1 --revert-to 1 --reason right",
         ),
         (lambda: store(image_with_pixels("1.1", "P2", number=5)), "object delete 1.1/1.1.1/1.1.1.5 --yes"),
