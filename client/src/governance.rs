@@ -86,25 +86,8 @@ impl Governance {
         &self,
         scope: &str,
     ) -> Result<v1::VerifyErasureResponse, RequestError> {
-        let mut total = v1::VerifyErasureResponse::default();
-        loop {
-            let page = call(
-                &self.coordinator,
-                v1::VerifyErasureRequest {
-                    scope: scope.to_owned(),
-                    page_token: total.next_page_token,
-                },
-            )
-            .await?;
-            total = v1::VerifyErasureResponse {
-                records: total.records + page.records,
-                decryptable: total.decryptable + page.decryptable,
-                ..page
-            };
-            if total.next_page_token.is_empty() {
-                return Ok(total);
-            }
-        }
+        let scope = scope.to_owned();
+        call(&self.coordinator, v1::VerifyErasureRequest { scope }).await
     }
 
     /// Executes `commands` in order. Consecutive deletions are batched into shared log

@@ -84,7 +84,6 @@ async fn locations(
 ) -> Result<Vec<v1::ErasureLocation>, String> {
     let request = Box::new(v1::VerifyErasureRequest {
         scope: study.to_string(),
-        ..Default::default()
     });
     let response = cluster
         .operator()

@@ -1,4 +1,5 @@
-//! Checks that no request and no routine task reads more of the catalog as the archive grows.
+//! Checks that no request and no routine task reads more of the catalog as the archive grows, and
+//! that the cost per instance does not grow with its study.
 //!
 //! Two clusters of different sizes go through ingest, repair, packing and deletions. Their clocks
 //! then advance until the queues have been consumed. The cost of an operation is the number of rows
@@ -20,8 +21,11 @@ use pacsvault_model::{
     catalog::{
         Command, Error, View,
         command::{Attribute, GovernanceCommand},
+        identity::{IdentityChange, IdentityCommand, InstanceRejection},
+        removal::{Removal, RemovalMode},
     },
     config::{GcConfig, PackingConfig},
+    documents::{CORRECTION, correction_key},
     ids::{ObjectKey, ObjectScope, ShardIndex, StripeIndex},
     policy::Policy,
     shard::ShardId,
@@ -44,6 +48,10 @@ const AUDIT_RING_ROWS: u64 = 256;
 /// Each operation runs this often and its lowest cost counts, because a bounded batch of work, such
 /// as closing a segment of the audit log, can coincide with any run.
 const RUNS: u64 = 2;
+const SMALL_STUDY_INSTANCES: u64 = 200;
+const LARGE_STUDY_INSTANCES: u64 = 2_400;
+/// The one operation on a study whose cost must not depend on the size of the study at all.
+const ARRIVAL: &str = "an arrival after a correction and a rejection";
 /// The time after which the background tasks have reacted to an operation.
 const REACTION_TIME: Duration = Duration::from_secs(10);
 const CLOCK_ADVANCE_MILLIS: i64 = 8 * 86_400_000;
@@ -116,16 +124,65 @@ impl Archive {
 
     async fn store(&self, study: u64) {
         for instance in 0..INSTANCES {
-            let mut header = PutHeader::new(key(study, instance), "application/dicom");
-            header.attributes = Vec::from([PATIENT_NAME, PATIENT_ID].map(|tag| Attribute {
-                tag,
-                value: format!("P{study}"),
-            }));
-            self.client
-                .put(header, "pixels".into())
-                .await
-                .expect("the write succeeds");
+            self.put(study, key(study, instance), "application/dicom")
+                .await;
         }
+    }
+
+    async fn put(&self, study: u64, key: ObjectKey, media_type: &str) {
+        let mut header = PutHeader::new(key, media_type);
+        header.attributes = patient(study);
+        self.client
+            .put(header, "pixels".into())
+            .await
+            .expect("the write succeeds");
+    }
+
+    async fn arrive(&self, study: u64, instance: u64) {
+        self.call(Box::new(v1::DescribeArrivalRequest {
+            key: key(study, instance).to_string(),
+            patient: patient(study).iter().map(Into::into).collect(),
+            ..Default::default()
+        }))
+        .await;
+        self.put(study, key(study, instance), "application/dicom")
+            .await;
+    }
+
+    async fn reject(&self, study: u64, instances: Range<u64>) {
+        let uids = instances.filter_map(|instance| key(study, instance).instance().cloned());
+        let rejection = InstanceRejection {
+            study: study_of(&key(study, 0)).clone(),
+            reason: v1::RejectionReason::Quality,
+            note: None,
+            instances: uids.collect(),
+        };
+        let command = IdentityCommand {
+            tenant: key(study, 0).tenant,
+            kind: IdentityChange::Reject(rejection),
+        };
+        self.propose(GovernanceCommand::Identity(command).into())
+            .await;
+    }
+
+    async fn erase(&self, study: u64) {
+        self.call(Box::new(v1::PlanJobRequest {
+            kind: v1::JobKind::Erase.into(),
+            scope: "main".into(),
+            patient: format!("P{study}"),
+            ..Default::default()
+        }))
+        .await;
+        let removal = Removal {
+            study: scope(study),
+            mode: RemovalMode::Erase(None),
+            contents: None,
+        };
+        self.propose(GovernanceCommand::Remove(removal).into())
+            .await;
+        let scope = scope(study).to_string();
+        self.call(Box::new(v1::VerifyErasureRequest { scope }))
+            .await;
     }
 
     /// Stores a study, and has the first node report one of its shards as corrupt.
@@ -322,19 +379,57 @@ impl Archive {
                 Box::pin(self.call(Box::<v1::GetCapacityRequest>::default())),
             ),
         ];
+        self.costs_of(operations).await
+    }
+
+    /// Takes one packed study from its correction to its erasure.
+    async fn measure_study(&self, instance_count: u64) -> Costs {
+        let study = LARGE_STUDIES;
+        let first = key(study, 0);
+        let put = |instance| self.put(study, key(study, instance), "application/dicom");
+        for_each(0..instance_count, put).await;
+        self.wait_until("packing", |view| {
+            Ok(packs::queue::totals(view)?.instances == 0)
+        })
+        .await;
+        let correction = correction_key(&first.tenant, study_of(&first));
+        let rejected = 0..instance_count / 2;
+        self.costs_of(vec![
+            (
+                "a correction",
+                Box::pin(self.put(study, correction, CORRECTION)),
+            ),
+            ("a patient update", Box::pin(self.update_patient(study))),
+            ("a retrieval", Box::pin(self.retrieve(study))),
+            ("a rejection", Box::pin(self.reject(study, rejected))),
+            (ARRIVAL, Box::pin(self.arrive(study, instance_count))),
+            ("an erasure", Box::pin(self.erase(study))),
+        ])
+        .await
+    }
+
+    async fn costs_of(&self, operations: Vec<(&'static str, BoxFuture<'_, ()>)>) -> Costs {
         let mut costs = Costs::new();
         self.take_costs();
         for (name, operation) in operations {
             operation.await;
+            let mut own = self.take_costs();
             self.cluster.sim.wait(REACTION_TIME).await;
-            costs.extend(
-                self.take_costs()
-                    .into_iter()
-                    .map(|(table, cost)| ((name, table), cost)),
-            );
+            // The tasks that react to arrivals read the whole study, once for many arrivals.
+            for (table, cost) in self.take_costs().into_iter().filter(|_| name != ARRIVAL) {
+                *own.entry(table).or_default() += cost;
+            }
+            costs.extend(own.into_iter().map(|(table, cost)| ((name, table), cost)));
         }
         costs
     }
+}
+
+fn patient(study: u64) -> Vec<Attribute> {
+    Vec::from([PATIENT_NAME, PATIENT_ID].map(|tag| Attribute {
+        tag,
+        value: format!("P{study}"),
+    }))
 }
 
 fn key(study: u64, instance: u64) -> ObjectKey {
@@ -371,7 +466,10 @@ fn table_name([kind, table]: [u8; 2]) -> String {
     }
 }
 
-fn measure(study_count: u64) -> Costs {
+fn simulate(
+    study_count: u64,
+    measure: impl FnOnce(Archive) -> BoxFuture<'static, Costs> + Send + 'static,
+) -> Costs {
     // This trial has three sites and the production settings.
     let overrides = Overrides {
         healing_trial: Some(HealingTrial::Reboot),
@@ -390,27 +488,28 @@ fn measure(study_count: u64) -> Costs {
     let sim = Sim::new(0);
     let cluster = Cluster::new(&sim, scenario);
     let archive = Archive::fill(cluster.clone(), study_count);
-    let costs = sim.block_on(async move {
-        let archive = archive.await;
-        let mut lowest = archive.measure(0).await;
-        for run in 1..RUNS {
-            let costs = archive.measure(run).await;
-            for (item, cost) in &mut lowest {
-                *cost = costs.get(item).copied().unwrap_or(0).min(*cost);
-            }
-        }
-        lowest
-    });
+    let costs = sim.block_on(async move { measure(archive.await).await });
     assert!(sim.panics().is_empty(), "{:?}", sim.panics());
     cluster.shutdown();
     sim.shutdown();
     costs
 }
 
+async fn lowest_costs(archive: Archive) -> Costs {
+    let mut lowest = archive.measure(0).await;
+    for run in 1..RUNS {
+        let costs = archive.measure(run).await;
+        for (item, cost) in &mut lowest {
+            *cost = costs.get(item).copied().unwrap_or(0).min(*cost);
+        }
+    }
+    lowest
+}
+
 #[test]
 fn reads_do_not_grow_with_the_archive() {
-    let small = measure(SMALL_STUDIES);
-    let large = measure(LARGE_STUDIES);
+    let [small, large] = [SMALL_STUDIES, LARGE_STUDIES]
+        .map(|count| simulate(count, |archive| Box::pin(lowest_costs(archive))));
     assert!(large.values().any(|cost| *cost > 0), "no read was counted");
     let mut failures = Vec::new();
     for (item @ (operation, table), cost) in &large {
@@ -420,6 +519,31 @@ fn reads_do_not_grow_with_the_archive() {
             small.get(item).copied().unwrap_or(0)
         };
         if *cost > baseline + GROWTH_MAX {
+            failures.push(format!(
+                "{operation}: reads of {table} grow from {baseline} to {cost}"
+            ));
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+fn reads_per_instance_do_not_grow_with_the_study() {
+    let [small, large] = [SMALL_STUDY_INSTANCES, LARGE_STUDY_INSTANCES].map(|count| {
+        simulate(0, move |archive| {
+            Box::pin(async move { archive.measure_study(count).await })
+        })
+    });
+    let mut failures = Vec::new();
+    for (item @ (operation, table), cost) in &large {
+        let baseline = small.get(item).copied().unwrap_or(0);
+        let factor = if *operation == ARRIVAL {
+            1
+        } else {
+            // The margin covers work that is done in batches.
+            3 * LARGE_STUDY_INSTANCES / SMALL_STUDY_INSTANCES / 2
+        };
+        if *cost > baseline * factor + GROWTH_MAX {
             failures.push(format!(
                 "{operation}: reads of {table} grow from {baseline} to {cost}"
             ));

@@ -35,7 +35,6 @@ use crate::{
 pub(crate) fn erase(txn: &mut Txn<'_, '_>, study: &ObjectScope) -> Result<(), Error> {
     // Purging the last member has released each active pack.
     pending_packs::discard_study(txn, study)?;
-    delete_prefix(txn.overlay, keys::member_chunk(&scope_prefix(study)))?;
     for (row, mut record) in all_records(txn.overlay, study)? {
         let commit = required("commit", record.commit.as_mut())?;
         let Encryption { key, details, .. } = Encryption::placeholder(WriteId([0; 16]));
@@ -47,6 +46,8 @@ pub(crate) fn erase(txn: &mut Txn<'_, '_>, study: &ObjectScope) -> Result<(), Er
         commit.content_id = copy_bytes(&[0; 32]);
         txn.overlay.put(row, encode_framed(&record));
     }
+    // Deleting the chunks earlier would make each page of that scan skip all of them.
+    delete_prefix(txn.overlay, keys::member_chunk(&scope_prefix(study)))?;
     for (row, _) in scan_prefix(
         txn.overlay,
         keys::shared_prefix(&scope_prefix(study)),

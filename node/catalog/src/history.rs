@@ -11,8 +11,6 @@
 //!   as the parts of multipart uploads, add no rows either.
 //! - A query as of a given time includes the changes made at exactly that time.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use pacsvault_model::{
     catalog::{
@@ -23,13 +21,15 @@ use pacsvault_model::{
     documents::{CORRECTION, is_disposable},
     ids::{Date, LogIndex, ObjectKey, ObjectScope, Tenant, Uid, VersionNumber, WallMillis},
     limits::LIST_ROWS_MAX,
-    wire::{parse, parse_fixed, required, v1},
+    wire::{parse, parse_fixed, parse_text, required, v1},
 };
 
 use crate::{
     context::CommandContext,
     keys,
-    objects::{self, Resolver, read_object, read_version, resolve, visit_objects},
+    objects::{
+        self, read_object, read_version, resolve, shared::SharedAttributeReader, visit_objects,
+    },
     overlay::Overlay,
     state::{state, update_state},
     tables::{Table, parse_scope, read_message, scan_prefix, scope_prefix},
@@ -334,84 +334,79 @@ pub fn has_correction(
     Ok(found.is_some())
 }
 
-/// Like [`crate::studies::series_groups`], but as of the given time if there is one, and only for
-/// the instances that `is_included` selects. This function reads every instance of the study.
-pub fn series_groups(
+/// Instances of a series group that a caller treats alike.
+#[derive(Debug)]
+pub struct ClassifiedGroup<C> {
+    pub class: C,
+    pub group: SeriesGroup,
+    /// The time at which the oldest instance was stored.
+    pub first_stored: WallMillis,
+}
+
+/// Like [`crate::studies::series_groups`], but as of the given time if there is one, and with each
+/// group divided by the class of its SOP Instance UIDs. This function reads every instance of the study.
+pub fn series_groups<C: PartialEq>(
     view: &dyn View,
     scope: &ObjectScope,
     as_of: Option<WallMillis>,
-    is_included: &dyn Fn(&Uid) -> bool,
-) -> Result<Vec<SeriesGroup>, Error> {
-    let mut groups: Vec<SeriesGroup> = Vec::new();
-    let mut resolver = Resolver::new(view);
-    visit_objects(
-        view,
-        keys::prefix_range(keys::object(&scope_prefix(scope))),
-        |name, object| {
-            let record = match as_of {
-                Some(time) => readable_at(view, name, &object, time)?,
-                None => object.current,
-            };
-            let Some(record) = record else {
-                return Ok(true);
-            };
-            let commit = resolver.resolve(record)?.commit;
-            let instance = commit.key.instance();
-            let is_visible = instance.is_some_and(is_included);
-            let Some(series) = commit.key.series().filter(|_| is_visible).cloned() else {
-                return Ok(true);
-            };
-            let size_bytes = commit.size_bytes;
-            let study_attributes = commit.encryption.study;
-            let series_attributes = commit.encryption.series;
-            let mut series_groups = groups
-                .iter_mut()
-                .rev()
-                .take_while(|group| group.series == series);
-            match series_groups.find(|group| {
-                group.study_attributes == study_attributes
-                    && group.series_attributes == series_attributes
-            }) {
-                Some(group) => {
-                    group.instances += 1;
-                    group.size_bytes += size_bytes;
-                }
-                None => groups.push(SeriesGroup {
-                    series,
-                    instances: 1,
-                    size_bytes,
-                    study_attributes,
-                    series_attributes,
-                }),
-            }
-            Ok(true)
-        },
-    )?;
-    Ok(groups)
-}
-
-/// Returns, for each distinct value of the encrypted study attributes, the time at which the oldest
-/// instance with that value was stored. This function reads every instance of the study.
-pub fn first_stored(
-    view: &dyn View,
-    scope: &ObjectScope,
-) -> Result<BTreeMap<Bytes, WallMillis>, Error> {
-    let mut times = BTreeMap::new();
-    let mut resolver = Resolver::new(view);
+    classify: impl Fn(&Uid) -> C,
+) -> Result<Vec<ClassifiedGroup<C>>, Error> {
+    let study = required("study", scope.study())?;
+    let mut groups: Vec<ClassifiedGroup<C>> = Vec::new();
     let range = keys::prefix_range(keys::object(&scope_prefix(scope)));
-    visit_objects(view, range, |_, object| {
-        let version = object
-            .current
-            .map(|record| resolver.resolve(record))
-            .transpose()?;
-        if let Some(version) = version.filter(|version| version.commit.key.is_instance()) {
-            let attributes = version.commit.encryption.study;
-            let earliest = times.entry(attributes).or_insert(version.time);
-            *earliest = version.time.min(*earliest);
+    visit_objects(view, range, |name, object| {
+        let record = match as_of {
+            Some(time) => readable_at(view, name, &object, time)?,
+            None => object.current,
+        };
+        let Some(record) = record else {
+            return Ok(true);
+        };
+        let time = WallMillis(record.time_millis);
+        // Resolving the record would copy the stripes of its pack.
+        let commit = required("commit", record.commit)?;
+        let Some(v1::object_key::Name::Instance(uids)) = required("key", commit.key)?.name else {
+            return Ok(true);
+        };
+        let class = classify(&parse_text("instance", &uids.instance)?);
+        let ids = required("encryption", commit.encryption)?;
+        let mut same_series = groups
+            .iter_mut()
+            .rev()
+            .take_while(|known| known.group.series.as_str() == uids.series);
+        let known = same_series.find(|known| {
+            known.class == class
+                && known.group.study_attributes == ids.study
+                && known.group.series_attributes == ids.series
+        });
+        match known {
+            Some(known) => {
+                known.group.instances += 1;
+                known.group.size_bytes += commit.size_bytes;
+                known.first_stored = time.min(known.first_stored);
+            }
+            None => groups.push(ClassifiedGroup {
+                class,
+                group: SeriesGroup {
+                    series: parse_text("series", &uids.series)?,
+                    instances: 1,
+                    size_bytes: commit.size_bytes,
+                    study_attributes: ids.study,
+                    series_attributes: ids.series,
+                },
+                first_stored: time,
+            }),
         }
         Ok(true)
     })?;
-    Ok(times)
+    // Until here, the groups have only the IDs of their attributes.
+    let mut shared = SharedAttributeReader::new(view);
+    for ClassifiedGroup { group, .. } in &mut groups {
+        for attributes in [&mut group.study_attributes, &mut group.series_attributes] {
+            *attributes = shared.by_id(&scope.tenant, study, attributes)?;
+        }
+    }
+    Ok(groups)
 }
 
 /// The difference between an object's earlier state and its current state.

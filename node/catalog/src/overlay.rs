@@ -151,6 +151,15 @@ impl View for Overlay<'_> {
         if from >= to {
             return Ok(Rows::new());
         }
+        // The result ends at the last pending row that fits. Without this bound, each page of a long scan
+        // would visit all later tombstones and pending changes.
+        let range = (
+            std::ops::Bound::Included(from),
+            std::ops::Bound::Excluded(to),
+        );
+        let pending = self.pending.range::<[u8], _>(range);
+        let excess = pending.filter(|(_, value)| value.is_some()).nth(limit);
+        let to = excess.map_or(to, |(key, _)| &key[..]);
         let bounds = (
             std::ops::Bound::Included(from),
             std::ops::Bound::Excluded(to),

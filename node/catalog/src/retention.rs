@@ -226,7 +226,9 @@ fn has_successor(
 fn is_fully_rejected(view: &dyn View, study: &ObjectScope) -> Result<bool, Error> {
     let hidden = rejections::hidden_instances(view, study, None)?;
     Ok(!hidden.is_empty()
-        && history::series_groups(view, study, None, &|uid| !hidden.contains(uid))?.is_empty())
+        && history::series_groups(view, study, None, |uid| hidden.contains(uid))?
+            .iter()
+            .all(|group| group.class))
 }
 
 /// Returns whether `retention` has a date from the same rule as `date` that is at least as late.

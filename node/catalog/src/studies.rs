@@ -1,17 +1,13 @@
 //! Study queries for the search feature. They use the derived study indexes, so that search does
 //! not have to read every instance of a study.
 
-use std::collections::BTreeMap;
-
-use bytes::Bytes;
 use pacsvault_model::{
     catalog::{
         CommittedVersion, Error, View,
-        command::SharedName,
         query::{ChangedStudy, SeriesGroup},
     },
     ids::{LogIndex, ObjectScope, Tenant, Uid, WallMillis},
-    wire::{decode_framed, parse_fixed, v1},
+    wire::parse_fixed,
 };
 
 use crate::{
@@ -21,7 +17,10 @@ use crate::{
         table::SeriesTotals,
     },
     keys,
-    objects::{packed_uids, read_by_write_id, read_object, resolve, visit_objects},
+    objects::{
+        packed_uids, read_by_write_id, read_object, resolve, shared::SharedAttributeReader,
+        visit_objects,
+    },
     overlay::Overlay,
     tables::{Table, scope_prefix},
 };
@@ -128,8 +127,8 @@ pub fn is_view_changed_after(
 }
 
 /// Returns the current versions of the instances in other studies that have the SOP Instance UID
-/// of an instance in `study`, each with that instance. The search ends after `instances_max`
-/// instances of the study, or after `results_max` results.
+/// of an instance in `study`, each with that instance. The search ends after `results_max`
+/// results.
 ///
 /// # Errors
 ///
@@ -137,14 +136,11 @@ pub fn is_view_changed_after(
 pub fn duplicates(
     view: &dyn View,
     study: &ObjectScope,
-    instances_max: usize,
     results_max: usize,
 ) -> Result<Vec<(CommittedVersion, CommittedVersion)>, Error> {
     let mut pairs = Vec::new();
-    let mut examined = 0;
     let range = keys::prefix_range(keys::object(&scope_prefix(study)));
     visit_objects(view, range, |name, object| {
-        examined += 1;
         let last_part = name.rsplit(|byte| *byte == 0).find(|part| !part.is_empty());
         let uid = String::from_utf8_lossy(last_part.unwrap_or_default()).parse::<Uid>();
         if let (Ok(uid), Some(current)) = (uid, object.current) {
@@ -158,7 +154,7 @@ pub fn duplicates(
                 pairs.extend(others.map(|other| (own.clone(), other)));
             }
         }
-        Ok(examined < instances_max && pairs.len() < results_max)
+        Ok(pairs.len() < results_max)
     })?;
     Ok(pairs)
 }
@@ -175,30 +171,7 @@ pub fn series_groups(
     study: &Uid,
 ) -> Result<Vec<SeriesGroup>, Error> {
     let (mut from, to) = keys::series_groups(tenant, study);
-    let mut cache: BTreeMap<[u8; 8], Bytes> = BTreeMap::new();
-    let mut load_shared = |id: [u8; 8]| {
-        if id == [0; 8] {
-            return Ok::<Bytes, Error>(Bytes::new());
-        }
-        if let Some(cached) = cache.get(&id) {
-            return Ok(cached.clone());
-        }
-        let row = view.get(&keys::shared(&SharedName {
-            tenant: tenant.clone(),
-            study: study.clone(),
-            id,
-        }))?;
-        let missing = || {
-            Error::Inconsistent(format!(
-                "the shared attributes of study {study} are missing"
-            ))
-        };
-        let encrypted =
-            decode_framed::<v1::SharedRecord>("shared attributes", &row.ok_or_else(missing)?)?
-                .encrypted;
-        cache.insert(id, encrypted.clone());
-        Ok(encrypted)
-    };
+    let mut shared = SharedAttributeReader::new(view);
     let mut groups = Vec::new();
     loop {
         let rows = view.scan(&from, &to, SCAN_ROWS)?;
@@ -209,8 +182,8 @@ pub fn series_groups(
                 instances,
                 size_bytes,
             } = parse_series_totals(&value)?;
-            let study_attributes = load_shared(study_id)?;
-            let series_attributes = load_shared(series_id)?;
+            let study_attributes = shared.by_id(tenant, study, &study_id)?;
+            let series_attributes = shared.by_id(tenant, study, &series_id)?;
             groups.push(SeriesGroup {
                 series,
                 instances,

@@ -6,7 +6,7 @@ use pacsvault_model::{
     limits::LIST_ROWS_MAX,
     wire::{InvalidField, copy_bytes, parse_text, v1},
 };
-use pacsvault_patients::{arrival, study::read_study};
+use pacsvault_patients::{arrival, registry::Registry};
 use pacsvault_ports::peer::{Freshness, Method};
 
 use crate::{
@@ -48,10 +48,12 @@ pub async fn describe(
         let stored = arrival::stored_instance(view, &study, &uid)?;
         // A node that lacks a key must not fail the write. A wrong issuer opens a conflict.
         let study_issuer = keyring.and_then(|keyring| {
-            read_study(view, &keyring, &study, |study| {
-                arrival::study_issuer(study, stored.as_ref(), &patient)
-            })
-            .ok()?
+            let registry = Registry {
+                view,
+                keyring: &keyring,
+                tenant: &study.tenant,
+            };
+            arrival::study_issuer(registry, study.study()?, stored.as_ref(), &patient).ok()?
         });
         Ok(v1::Arrival {
             stored_content_id: stored

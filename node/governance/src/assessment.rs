@@ -12,9 +12,14 @@
 //! - No request waits for the rescan of all studies that follows a change of the rules. The index of
 //!   patients does not depend on the rules.
 
-use pacsvault_catalog::retention::{self, DueQueue, DueStudy};
+use std::collections::BTreeMap;
+
+use pacsvault_catalog::{
+    objects,
+    retention::{self, DueQueue, DueStudy},
+};
 use pacsvault_model::{
-    catalog::command::GovernanceCommand,
+    catalog::{View, command::GovernanceCommand},
     ids::{LogIndex, ObjectScope, Tenant},
 };
 use pacsvault_ports::peer::Freshness;
@@ -30,7 +35,11 @@ const BACKLOG_MAX: usize = 16 * BATCH_STUDIES;
 
 /// The number of polls without progress after which a follower assesses the due studies, because
 /// the leader may not have the keys.
-const FOLLOWER_TAKEOVER_POLLS: u32 = 5;
+const FOLLOWER_TAKEOVER_POLLS: u64 = 5;
+
+/// An assessment reads every instance. So that a study costs the same per poll however large it has
+/// grown, its next background assessment is deferred by one poll for this many objects.
+const OBJECTS_PER_POLL: u64 = 1_000;
 
 /// A background pass over one queue of due studies.
 pub(crate) struct QueuePass {
@@ -40,7 +49,9 @@ pub(crate) struct QueuePass {
     /// The head of the queue at the last poll.
     head: Option<DueStudy>,
     /// The number of polls for which `head` has not changed.
-    stalled_polls: u32,
+    stalled_polls: u64,
+    /// The large studies that were assessed recently, and the number of polls that they still skip.
+    deferred: BTreeMap<ObjectScope, u64>,
 }
 
 impl QueuePass {
@@ -50,6 +61,7 @@ impl QueuePass {
             after: None,
             head: None,
             stalled_polls: 0,
+            deferred: BTreeMap::new(),
         }
     }
 
@@ -60,16 +72,15 @@ impl QueuePass {
         }
         let queue = self.queue;
         if !is_leader && self.after.is_none() {
-            let head = node
-                .scan(move |view| Ok(queue.read(view, None, None, 1)?.pop()))
-                .await?;
+            let head = node.scan(move |view| read_batch(view, queue, None, 1));
+            let (head, deferred_polls) = head.await?.pop().unzip();
             self.stalled_polls = if head.is_some() && head == self.head {
                 self.stalled_polls + 1
             } else {
                 0
             };
             self.head = head;
-            if self.stalled_polls < FOLLOWER_TAKEOVER_POLLS {
+            if self.stalled_polls < FOLLOWER_TAKEOVER_POLLS + deferred_polls.unwrap_or(0) {
                 return Ok(false);
             }
             self.stalled_polls = 0;
@@ -80,10 +91,20 @@ impl QueuePass {
             DueQueue::Rescan => retention::RESCAN_BATCH_STUDIES,
         };
         let batch = node
-            .scan(move |view| Ok(queue.read(view, None, after.as_ref(), limit)?))
+            .scan(move |view| read_batch(view, queue, after.as_ref(), limit))
             .await?;
-        if let Some(last) = batch.last() {
-            assess(node, studies_in(&batch)).await?;
+        if let Some((last, _)) = batch.last() {
+            let studies = batch.iter().map(|((study, _), polls)| (study, *polls));
+            let studies =
+                Vec::from_iter(studies.filter(|(study, _)| !self.deferred.contains_key(*study)));
+            assess(
+                node,
+                studies.iter().map(|(study, _)| (*study).clone()).collect(),
+            )
+            .await?;
+            let large = studies.into_iter().filter(|(_, polls)| *polls > 0);
+            self.deferred
+                .extend(large.map(|(study, polls)| (study.clone(), polls)));
             self.after = Some(last.clone());
         }
         Ok(batch.len() == limit)
@@ -92,7 +113,27 @@ impl QueuePass {
     /// Ends the pass. The next one retries the studies that could not be read.
     pub(crate) fn finish(&mut self) {
         self.after = None;
+        self.deferred.retain(|_, polls| *polls > 0);
+        self.deferred.values_mut().for_each(|polls| *polls -= 1);
     }
+}
+
+/// Returns due studies, each with the number of polls that it skips after an assessment.
+fn read_batch(
+    view: &dyn View,
+    queue: DueQueue,
+    after: Option<&DueStudy>,
+    limit: usize,
+) -> Result<Vec<(DueStudy, u64)>, Error> {
+    let mut batch = Vec::new();
+    for due in queue.read(view, None, after, limit)? {
+        let polls = match queue {
+            DueQueue::Changes => objects::object_count(view, &due.0)? / OBJECTS_PER_POLL,
+            DueQueue::Rescan => 0,
+        };
+        batch.push((due, polls));
+    }
+    Ok(batch)
 }
 
 /// Evaluates the retention rules for `studies` and proposes the resulting dates. Returns `false` if
@@ -152,7 +193,8 @@ pub async fn catch_up(node: &LocalNode, tenant: &Tenant) -> Result<bool, Error> 
         if backlog.is_empty() {
             break;
         }
-        if backlog.len() == BACKLOG_MAX || !assess_and_wait(node, &studies_in(&backlog)).await? {
+        let studies = Vec::from_iter(backlog.into_iter().map(|(study, _)| study));
+        if studies.len() == BACKLOG_MAX || !assess_and_wait(node, &studies).await? {
             return Ok(false);
         }
     }
@@ -186,8 +228,4 @@ async fn assess_and_wait(node: &LocalNode, studies: &[ObjectScope]) -> Result<bo
     }
     node.confirm_with_leader().await?;
     Ok(all_assessed)
-}
-
-fn studies_in(batch: &[DueStudy]) -> Vec<ObjectScope> {
-    batch.iter().map(|(study, _)| study.clone()).collect()
 }

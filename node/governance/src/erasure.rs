@@ -27,9 +27,6 @@ use crate::{
     error::Error,
 };
 
-/// The number of catalog records that are checked for one page of the response.
-const PAGE_RECORDS: usize = 1_000;
-
 /// How long to wait for a node to report the status of its sweep.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -48,26 +45,14 @@ pub async fn verify_erasure(
         .record(context.describe_access("explain", [scope.clone()]))
         .await?;
     let keyring = context.node.parts.keys.for_read()?;
-    let skipped_records = request
-        .page_token
-        .first_chunk()
-        .copied()
-        .map_or(0, usize::from_be_bytes);
     let catalog_scan = context.node.scan(move |view| {
         let versions = objects::all_versions(view, &scope)?;
         let mut response = v1::VerifyErasureResponse::default();
-        for version in versions.iter().skip(skipped_records).take(PAGE_RECORDS) {
+        for version in &versions {
             let commit = &version.commit;
             let content_key = keyring.unwrap_content_key(&commit.key, &commit.encryption);
             response.records += 1;
             response.decryptable += u64::from(content_key.is_ok());
-        }
-        if versions.len().saturating_sub(skipped_records) > PAGE_RECORDS {
-            response.next_page_token = (skipped_records + PAGE_RECORDS)
-                .to_be_bytes()
-                .to_vec()
-                .into();
-            return Ok((response, None));
         }
         let shared_count = objects::all_shared_attributes(view, &scope)?.len() as u64;
         response.records += shared_count;

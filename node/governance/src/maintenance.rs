@@ -23,8 +23,8 @@ use pacsvault_ports::{
 
 use crate::{assessment::QueuePass, error::Error, failures, local::LocalNode, root_key};
 
-/// The interval between polls. A study that is still being received is assessed again at each poll,
-/// which adds one Raft log entry each time.
+/// The interval between polls. A small study that is still being received is assessed again at each
+/// poll, which adds one Raft log entry each time.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How often the retention clock advances when no purge or object lock expiry is due sooner.

@@ -17,6 +17,7 @@ use pacsvault_model::{
 
 use crate::{
     Error,
+    registry::Registry,
     study::{Study, read_study},
 };
 
@@ -42,23 +43,19 @@ pub fn stored_instance(
 /// # Errors
 /// Fails if the catalog cannot be read or a key is missing.
 pub fn study_issuer(
-    study: &Study<'_>,
+    registry: Registry<'_>,
+    study: &Uid,
     stored: Option<&CommittedVersion>,
     received: &[Attribute],
 ) -> Result<Option<String>, Error> {
     let has_id = |patient: &PatientId| patient.id == attribute_value(received, tags::PATIENT_ID);
     if let Some(stored) = stored {
-        let attributes = study
-            .registry
-            .keyring
-            .decrypt_details(&stored.commit)?
-            .attributes;
+        let attributes = registry.keyring.decrypt_details(&stored.commit)?.attributes;
         if let Some(patient) = PatientId::from_attributes(&attributes).filter(has_id) {
             return Ok(Some(patient.issuer));
         }
     }
     let own = Demographics::from_attributes(received);
-    let corrected = study.visible_attributes()?;
     let issuer_of = |group: &Vec<Attribute>| {
         let other = Demographics::from_attributes(group);
         let comparison = own.compare(&other);
@@ -66,10 +63,8 @@ pub fn study_issuer(
         let patient = PatientId::from_attributes(group)?;
         (agrees && has_id(&patient)).then_some(patient.issuer)
     };
-    Ok(corrected
-        .iter()
-        .chain(&study.presented(&corrected))
-        .find_map(issuer_of))
+    let groups = Study::possible_attributes(registry, study)?;
+    Ok(groups.iter().find_map(issuer_of))
 }
 
 /// Returns the most recent view of `study` that gave an instance the attributes of `file`, or else a view

@@ -39,8 +39,6 @@ use crate::{
 
 /// The number of other patients with whom a patient is compared.
 const COMPARED_IDS_MAX: usize = 4;
-/// The number of instances of one study whose UIDs are looked up in other studies.
-const COMPARED_INSTANCES_MAX: usize = 20_000;
 /// The number of reused UIDs of one study that are examined.
 const DUPLICATES_MAX: usize = 256;
 /// The most conflicts that are stored for one study.
@@ -403,12 +401,7 @@ fn fact(demographics: &Demographics) -> String {
 fn find_duplicates(study: &Study<'_>, findings: &mut Findings) -> Result<(), Error> {
     let registry = study.registry;
     let scope = study.scope();
-    let pairs = studies::duplicates(
-        registry.view,
-        &scope,
-        COMPARED_INSTANCES_MAX,
-        DUPLICATES_MAX,
-    )?;
+    let pairs = studies::duplicates(registry.view, &scope, DUPLICATES_MAX)?;
     let patient_of = |study: &Study<'_>, version: &CommittedVersion| {
         let details = registry.keyring.decrypt_details(&version.commit).ok()?;
         Patient::from_attributes(&study.view.attributes(&details.attributes))

@@ -1,9 +1,15 @@
 //! Computes the outgoing view of a study, and the patients that the study contains.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cell::OnceCell,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use bytes::Bytes;
-use pacsvault_catalog::{history, objects, patients, rejections, studies};
+use pacsvault_catalog::{
+    history::{self, ClassifiedGroup},
+    objects, patients, rejections, studies,
+};
 use pacsvault_dicom::{
     Demographics, Patient, PatientId, attribute_value,
     correction::{names_instance, parse_target_patients},
@@ -43,12 +49,21 @@ impl Group {
     }
 }
 
+/// How the outgoing view treats an instance.
+#[derive(Clone, Copy, PartialEq)]
+struct Treatment {
+    is_named: bool,
+    is_hidden: bool,
+}
+
 /// One study, together with its outgoing view.
 pub struct Study<'a> {
     pub registry: Registry<'a>,
     pub uid: &'a Uid,
     pub view: StudyView,
     as_of: Option<WallMillis>,
+    /// The result of [`Study::scan`].
+    scanned: OnceCell<Vec<ClassifiedGroup<Treatment>>>,
 }
 
 impl<'a> Study<'a> {
@@ -64,18 +79,50 @@ impl<'a> Study<'a> {
         as_of: Option<WallMillis>,
     ) -> Result<Self, Error> {
         let mut study = Self::load_uncorrected(registry, uid, as_of)?;
-        let key = correction_key(registry.tenant, uid);
-        let key = registry.keyring.catalog_key(&key)?;
-        let correction = history::lookup(registry.view, &key, None, as_of)?;
-        if let Some(correction) = correction.filter(is_correction) {
-            let details = registry.keyring.decrypt_details(&correction.commit)?;
-            study.view.correction = details.attributes;
-            study.view.corrected_at = correction.time;
-        }
+        study.load_correction()?;
         if patients::has_records(registry.view, registry.tenant)? {
             study.load_rules(&study.all_attributes()?)?;
         }
         Ok(study)
+    }
+
+    /// Returns the attributes that an instance of the study can have: those of each group with and
+    /// without the correction, and then as presented. This function reads no instance, so it includes
+    /// rejected ones.
+    pub(crate) fn possible_attributes(
+        registry: Registry<'a>,
+        uid: &'a Uid,
+    ) -> Result<Vec<GroupAttributes>, Error> {
+        let mut study = Self::unchanged(registry, uid, None);
+        study.load_correction()?;
+        let stored = studies::series_groups(registry.view, registry.tenant, uid)?;
+        let groups = [true, false].into_iter().flat_map(|is_named| {
+            let stored = stored.iter().cloned();
+            stored.map(move |stored| Group { stored, is_named })
+        });
+        let is_corrected = !study.view.correction.is_empty();
+        let groups = Vec::from_iter(groups.filter(|group| group.is_named || is_corrected));
+        let mut attributes = study.decrypt_groups(&groups)?;
+        if patients::has_records(registry.view, registry.tenant)? {
+            study.load_rules(&attributes)?;
+            attributes.extend(study.presented(&attributes));
+        }
+        Ok(attributes)
+    }
+
+    fn load_correction(&mut self) -> Result<(), Error> {
+        let Registry {
+            view,
+            keyring,
+            tenant,
+        } = self.registry;
+        let key = keyring.catalog_key(&correction_key(tenant, self.uid))?;
+        let correction = history::lookup(view, &key, None, self.as_of)?;
+        if let Some(correction) = correction.filter(is_correction) {
+            self.view.correction = keyring.decrypt_details(&correction.commit)?.attributes;
+            self.view.corrected_at = correction.time;
+        }
+        Ok(())
     }
 
     /// Adds the rules of the patients in `groups` to the view.
@@ -108,8 +155,16 @@ impl<'a> Study<'a> {
         Ok(())
     }
 
+    /// Returns, for each value of the encrypted study attributes, the time at which the oldest instance
+    /// with that value was stored.
     fn first_stored(&self) -> Result<BTreeMap<Bytes, WallMillis>, Error> {
-        Ok(history::first_stored(self.registry.view, &self.scope())?)
+        let mut times = BTreeMap::new();
+        for scanned in self.scan()? {
+            let attributes = scanned.group.study_attributes.clone();
+            let earliest = times.entry(attributes).or_insert(scanned.first_stored);
+            *earliest = scanned.first_stored.min(*earliest);
+        }
+        Ok(times)
     }
 
     /// Returns the time since which instances that were stored at `stored_at` have had their patient.
@@ -154,17 +209,19 @@ impl<'a> Study<'a> {
         uid: &'a Uid,
         as_of: Option<WallMillis>,
     ) -> Result<Self, Error> {
-        let scope = ObjectScope::for_study(registry.tenant, uid.clone());
-        let view = StudyView {
-            hidden: rejections::hidden_instances(registry.view, &scope, as_of)?,
-            ..StudyView::default()
-        };
-        Ok(Self {
+        let mut study = Self::unchanged(registry, uid, as_of);
+        study.view.hidden = rejections::hidden_instances(registry.view, &study.scope(), as_of)?;
+        Ok(study)
+    }
+
+    fn unchanged(registry: Registry<'a>, uid: &'a Uid, as_of: Option<WallMillis>) -> Self {
+        Self {
             registry,
             uid,
-            view,
+            view: StudyView::default(),
             as_of,
-        })
+            scanned: OnceCell::new(),
+        }
     }
 
     pub fn scope(&self) -> ObjectScope {
@@ -177,39 +234,38 @@ impl<'a> Study<'a> {
     ///
     /// Fails if the catalog cannot be read.
     pub fn visible_groups(&self) -> Result<Vec<Group>, Error> {
-        self.groups(&self.view.hidden)
+        self.groups(|treatment| !treatment.is_hidden)
     }
 
-    fn groups(&self, omitted: &BTreeSet<Uid>) -> Result<Vec<Group>, Error> {
-        let Registry { view, tenant, .. } = self.registry;
-        let mut groups =
-            if self.as_of.is_none() && omitted.is_empty() && self.view.correction.is_empty() {
-                let stored = studies::series_groups(view, tenant, self.uid)?;
-                Vec::from_iter(stored.into_iter().map(|stored| Group {
-                    stored,
-                    is_named: true,
-                }))
-            } else {
-                self.scan_groups(true, omitted)?
-            };
-        groups.extend(self.scan_groups(false, omitted)?);
+    /// Returns the groups of the instances that `is_included` selects, starting with the named ones.
+    fn groups(&self, is_included: impl Fn(Treatment) -> bool) -> Result<Vec<Group>, Error> {
+        if self.as_of.is_none() && self.view.hidden.is_empty() && self.view.correction.is_empty() {
+            let Registry { view, tenant, .. } = self.registry;
+            let stored = studies::series_groups(view, tenant, self.uid)?.into_iter();
+            let is_named = true;
+            return Ok(stored.map(|stored| Group { stored, is_named }).collect());
+        }
+        let included = self.scan()?.iter().filter(|each| is_included(each.class));
+        let mut groups = Vec::from_iter(included.map(|each| Group {
+            stored: each.group.clone(),
+            is_named: each.class.is_named,
+        }));
+        groups.sort_by_key(|group| !group.is_named);
         Ok(groups)
     }
 
-    fn scan_groups(&self, is_named: bool, omitted: &BTreeSet<Uid>) -> Result<Vec<Group>, Error> {
-        let correction = &self.view.correction;
-        if !is_named && correction.is_empty() {
-            return Ok(Vec::new());
+    /// Reads every instance, but only in the first call.
+    fn scan(&self) -> Result<&[ClassifiedGroup<Treatment>], Error> {
+        if let Some(groups) = self.scanned.get() {
+            return Ok(groups);
         }
-        let is_included = |uid: &Uid| {
-            !omitted.contains(uid) && names_instance(correction, uid.as_str()) == is_named
+        let classify = |uid: &Uid| Treatment {
+            is_named: names_instance(&self.view.correction, uid.as_str()),
+            is_hidden: self.view.hidden.contains(uid),
         };
-        let stored =
-            history::series_groups(self.registry.view, &self.scope(), self.as_of, &is_included)?;
-        Ok(stored
-            .into_iter()
-            .map(|stored| Group { stored, is_named })
-            .collect())
+        let groups =
+            history::series_groups(self.registry.view, &self.scope(), self.as_of, classify)?;
+        Ok(self.scanned.get_or_init(|| groups))
     }
 
     /// If `groups` disagree about one of the `LOOKUP_TAGS`, returns the time at which each value of
@@ -254,7 +310,7 @@ impl<'a> Study<'a> {
     ///
     /// Fails if the catalog cannot be read or a key is missing.
     pub fn current_attributes(&self) -> Result<Vec<GroupAttributes>, Error> {
-        self.decrypt_groups(&self.groups(&BTreeSet::new())?)
+        self.decrypt_groups(&self.groups(|_| true)?)
     }
 
     /// Returns all study attributes and all series attributes that the catalog still stores,
@@ -264,7 +320,10 @@ impl<'a> Study<'a> {
     ///
     /// Fails if the catalog cannot be read or a key is missing.
     pub fn all_attributes(&self) -> Result<Vec<GroupAttributes>, Error> {
-        let mut all = self.decrypt_groups(&self.scan_groups(false, &BTreeSet::new())?)?;
+        let mut all = Vec::new();
+        if !self.view.correction.is_empty() {
+            all = self.decrypt_groups(&self.groups(|treatment| !treatment.is_named)?)?;
+        }
         for encrypted in objects::all_shared_attributes(self.registry.view, &self.scope())? {
             let attributes = self.decrypt(&encrypted)?;
             // The attributes of a correction do not come from any instance.

@@ -68,7 +68,6 @@ impl RemoteOperator {
     pub(super) async fn verify_erasure(&self, study: Study) -> Result<(), String> {
         let request = v1::VerifyErasureRequest {
             scope: study.scope().to_string(),
-            ..Default::default()
         };
         let mut response = self.call(Box::new(request)).await?;
         response

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use pacsvault_model::{
-    catalog::{Error, View},
+    catalog::{Error, View, view::Row},
     wire::{decode_framed, v1},
 };
 
@@ -37,15 +37,19 @@ pub(crate) fn scan(
 ) -> Result<Option<Vec<u8>>, Error> {
     let (mut from, to) = range;
     while from < to {
-        // Object rows must be read before chunks (see `super::chunks`).
-        let rows = view.scan(&from, &to, scan_rows)?;
+        // Packing leaves a tombstone for each object row. Without this bound, the scan for one chunk
+        // would visit those of all later chunks.
+        let bound = next_chunk(view, &from)?
+            .map_or_else(|| to.clone(), |(row, _)| chunk_end(&row).min(to.clone()));
+        // Object rows must be read before the entries of chunks (see `super::chunks`).
+        let rows = view.scan(&from, &bound, scan_rows)?;
         let mut end = match rows.get(scan_rows - 1) {
             // A bucket can have millions of packs, which one seek skips.
             Some((last, _)) if keys::is_pack_name(&last[1..]) => {
                 keys::packs(&last[1..]).1.min(to.clone())
             }
             Some((last, _)) => keys::after(last.clone()),
-            None => to.clone(),
+            None => bound,
         };
         let mut objects = read_next_chunk(view, &from, &mut end)?;
         for (key, value) in rows {
@@ -75,24 +79,30 @@ fn read_next_chunk(
     from: &[u8],
     end: &mut Vec<u8>,
 ) -> Result<BTreeMap<Vec<u8>, StoredObject>, Error> {
-    let (_, table_end) = keys::all_member_chunks();
-    let Some((row, value)) = view
-        .scan(&keys::member_chunk(&from[1..]), &table_end, 1)?
-        .pop()
-    else {
+    let Some((row, value)) = next_chunk(view, from)? else {
         return Ok(BTreeMap::new());
     };
     let study = keys::collection_prefix(&row[1..]);
     if keys::object(study) >= *end {
         return Ok(BTreeMap::new());
     }
-    let chunk_end = keys::after(keys::object(&row[1..]));
-    if chunk_end < *end {
-        *end = chunk_end;
-    }
+    *end = chunk_end(&row).min(end.clone());
     Ok(chunks::decode(&value)?
         .into_iter()
         .map(|entry| (keys::object(&entry.name(study)), StoredObject::Entry(entry)))
         .filter(|(key, _)| from <= key.as_slice() && key.as_slice() < end.as_slice())
         .collect())
+}
+
+/// Returns the first chunk that can have an entry at or after the object key `from`.
+fn next_chunk(view: &dyn View, from: &[u8]) -> Result<Option<Row>, Error> {
+    let (_, table_end) = keys::all_member_chunks();
+    Ok(view
+        .scan(&keys::member_chunk(&from[1..]), &table_end, 1)?
+        .pop())
+}
+
+/// Returns the object key that follows the last entry of the chunk in `row`.
+fn chunk_end(row: &[u8]) -> Vec<u8> {
+    keys::after(keys::object(&row[1..]))
 }

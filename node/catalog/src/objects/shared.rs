@@ -15,7 +15,7 @@ use bytes::Bytes;
 use pacsvault_model::{
     catalog::{CommittedVersion, Error, View, command::SharedName},
     encryption::{GENERATION_BYTES, generation},
-    ids::ObjectKey,
+    ids::{ObjectKey, Tenant, Uid},
     wire::{copy_bytes, decode_framed, encode_framed, v1},
 };
 
@@ -158,6 +158,23 @@ impl<'v> SharedAttributeReader<'v> {
             }
         }
         Ok(committed)
+    }
+
+    /// Returns the attributes of `study` with this ID. They are empty if the ID is empty or zero.
+    pub(crate) fn by_id(
+        &mut self,
+        tenant: &Tenant,
+        study: &Uid,
+        id: &[u8],
+    ) -> Result<Bytes, Error> {
+        match id.first_chunk().filter(|id| **id != [0; ID_BYTES]) {
+            None => Ok(Bytes::new()),
+            Some(id) => self.get(SharedName {
+                tenant: tenant.clone(),
+                study: study.clone(),
+                id: *id,
+            }),
+        }
     }
 
     fn get(&mut self, name: SharedName) -> Result<Bytes, Error> {

@@ -296,7 +296,7 @@ fn observe(view: &dyn View, as_of: Option<WallMillis>) -> Vec<String> {
         studies::series_groups(view, &scope.tenant, uid).unwrap(),
         pacsvault_catalog::removal::contents(view, &scope).unwrap(),
         objects::last_instance_time(view, &scope).unwrap(),
-        history::first_stored(view, &scope).unwrap(),
+        history::series_groups(view, &scope, as_of, |_| ()).unwrap(),
         as_of.map(|time| history::differences(view, &scope, &[], time).unwrap()),
     );
     lines.push(format!("{summaries:?}"));

@@ -117,7 +117,7 @@ impl Comparison<'_> {
             return Ok(IdentityChanges::default());
         };
         let has_instances = |as_of| {
-            history::series_groups(view, scope, as_of, &|_| true).map(|groups| !groups.is_empty())
+            history::series_groups(view, scope, as_of, |_| ()).map(|groups| !groups.is_empty())
         };
         let was_purged = changes.iter().any(|change| change.purged)
             || history::is_forgotten_since(view, scope, time)?;
