@@ -105,6 +105,7 @@ const BOUNDS: &[(&str, DetectionBound)] = &[
             ..within_seeds(20, "excess failures")
         },
     ),
+    ("member-acked-without-shards", within_seeds(100, "")),
     (
         "no-leader-transfer",
         DetectionBound {
@@ -140,8 +141,6 @@ const BOUNDS: &[(&str, DetectionBound)] = &[
             ..within_seeds(20, "never failed")
         },
     ),
-    ("stage-acked-without-shards", within_seeds(100, "")),
-    ("stage-not-awaited", within_seeds(100, "")),
     ("stale-durability-cache", within_seeds(40, "diverged")),
     ("stale-not-found", within_seeds(60, "no order of")),
     (

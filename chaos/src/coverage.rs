@@ -67,6 +67,7 @@ const HARNESS_TAGS: &[&str] = &[
     "rows of all replicas compared",
     "optional version verified on disk",
     "volume contents compared across a restart",
+    "write acknowledged through an open pack",
 ];
 
 /// Limits on how often a check may be skipped, as (tag for a skip, reference tag, maximum skips per

@@ -17,7 +17,7 @@ use std::{
 };
 
 use pacsvault_model::{
-    catalog::{Command, Outcome},
+    catalog::{Command, Outcome, open_pack::OpenPackCommand},
     pack::PackCommand,
     wire::v1,
 };
@@ -512,8 +512,14 @@ pub fn describe_request(kind: &str, request: &Request) -> String {
 fn describe_command(command: &Command) -> String {
     match command {
         Command::Commit(commit) => format!("commit {} as {}", commit.write_id, commit.key),
-        Command::Stage(stage) => format!("stage {} as {}", stage.commit.write_id, stage.commit.key),
-        Command::Settle(settle) => format!("settle {}: {:?}", settle.write_id, settle.decision),
+        Command::OpenPack(command) => match &**command {
+            OpenPackCommand::Open(opening) => format!("open pack {}", opening.id),
+            OpenPackCommand::Commit { commit, .. } => {
+                format!("commit member {} as {}", commit.write_id, commit.key)
+            }
+            OpenPackCommand::Seal(id) => format!("seal pack {id}"),
+            OpenPackCommand::Close(_, id) => format!("close pack {id}"),
+        },
         Command::Delete { key, version } => format!(
             "delete {key} version {:?}",
             version.map(|version| version.0)

@@ -321,7 +321,7 @@ impl Client {
             study,
             series: None,
         };
-        Box::pin(open_study(self, selection, Intent::Inspect)).await
+        Box::pin(open_study(self, selection, Intent::Process)).await
     }
 
     /// Returns the studies of the client's tenant, for the procedures in [`crate::identity`].

@@ -347,6 +347,7 @@ pub async fn store_on_node(
     let tenant = &connection.config.tenant;
     let header = store_request::Part::Header(StoreHeader {
         tenant: tenant.to_string(),
+        skip_receipt: false,
         size_bytes: options.size_bytes,
         digest: options
             .digest

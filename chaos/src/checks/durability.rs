@@ -232,8 +232,8 @@ pub fn check_full_redundancy(workload: &Workload) -> Result<Vec<Orphan>, String>
             "{count} stripes are quarantined, such as {quarantined:?}"
         ));
     }
-    if let Some(key) = replica.staged().keys().next() {
-        return Err(format!("a commit of {key} is staged"));
+    if let Some(study) = replica.open_packs().keys().next() {
+        return Err(format!("{study} has an open pack"));
     }
     let mut records = Vec::new();
     for required_version in workload.with_model(|model| model.required_versions()) {
@@ -519,7 +519,7 @@ pub(crate) fn version_health_on(
     inspect_versions(workload, versions, include, current_record)
 }
 
-/// Returns the lost versions that ADR 0005 permits: the leader confirmed a staged write without all
+/// Returns the lost versions that ADR 0005 permits: the leader recovered a member without all
 /// of its shards, no client received a receipt for the version, and too few shards remain.
 pub(crate) fn lost_unacknowledged_versions(workload: &Workload) -> Vec<VersionHealth> {
     let cluster = &workload.cluster;

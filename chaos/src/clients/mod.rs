@@ -17,7 +17,7 @@ use pacsvault_coordinator::{
     Coordinator, Download, GetQuery, Options, ReceiptSigner, pack_format::BLOCK_BYTES,
 };
 use pacsvault_model::{
-    catalog::{Command, CommittedVersion, command::GovernanceCommand},
+    catalog::{Command, CommittedVersion, command::GovernanceCommand, open_pack::OpenPackCommand},
     ids::{LogIndex, ObjectScope, VersionNumber},
     pack::is_member,
 };
@@ -51,6 +51,7 @@ use crate::{
 mod clocks;
 mod modality;
 mod put;
+mod series;
 
 /// The operation deadline of most clients.
 const DEFAULT_DEADLINE: Duration = Duration::from_secs(6);
@@ -60,15 +61,15 @@ const SHORT_DEADLINE_PER_MILLE: u64 = 350;
 /// The pause before each piece of a large download.
 const SLOW_READ_PAUSE: Duration = Duration::from_millis(400);
 
-/// Fraction of clients that stage their commits regardless of the latency between sites.
-const STAGING_PER_MILLE: u64 = 750;
-/// Fraction of clients that use a `LossyPeer`, and so leave their staged commits for the leader to
-/// settle (confirm or abort). Scenarios without faults have no such clients.
+/// Fraction of operations that send a new series.
+const SERIES_PER_MILLE: u64 = 60;
+/// Fraction of clients that use a `LossyPeer`, and so leave their open packs for the leader to
+/// recover. Scenarios without faults have no such clients.
 const LOSSY_PEER_PER_MILLE: u64 = 300;
 
 /// A [`Peer`] that imitates a client crashing in the middle of a write.
 ///
-/// While faults are active, it drops every request that would settle a staged commit. For one write
+/// While faults are active, it drops every request that follows the opening of a pack. For one write
 /// in four, it also drops an arbitrary subset of the shards.
 struct LossyPeer {
     peer: Arc<dyn Peer>,
@@ -83,12 +84,12 @@ impl Peer for LossyPeer {
         deadline: Duration,
     ) -> BoxFuture<'static, Result<Reply, RequestError>> {
         let is_lost = match &request {
-            Request::Propose(proposal) => proposal
-                .iter()
-                .any(|command| matches!(command, Command::Settle(_))),
+            Request::Propose(proposal) => proposal.iter().any(|command| {
+                matches!(command, Command::OpenPack(command) if !matches!(**command, OpenPackCommand::Open(_)))
+            }),
             Request::PutShard(put) => {
-                let [.., write_bits, shard_bits] = put.header.id.write_id.0;
-                write_bits % 4 == 0
+                let [.., shard_bits, write_bits] = put.header.id.write_id.0;
+                write_bits % 4 == 3
                     && shard_bits.rotate_right(put.header.id.shard.0.into()) % 2 == 0
             }
             _ => false,
@@ -204,9 +205,6 @@ impl Client {
         options.shard_deadline = Duration::from_secs(1);
         options.catalog_deadline = Duration::from_secs(2);
         options.operation_deadline = self.operation_deadline;
-        if self.rng.chance(STAGING_PER_MILLE) {
-            options.staging_latency_threshold = Duration::ZERO;
-        }
         options.keys = keys();
         self.coordinator = Some(Coordinator::new(options, env, peer, Arc::new(StubSigner)));
     }
@@ -338,6 +336,9 @@ impl Client {
                 .sim
                 .hit("write with unknown outcome retried");
             self.put(key, content, false).await;
+            return;
+        }
+        if self.rng.chance(SERIES_PER_MILLE) && self.send_series().await {
             return;
         }
         match self.rng.weighted(&mix.weights) {

@@ -10,7 +10,7 @@ use pacsvault_coordinator::{
     CompletedWrite, PutHeader,
     retry::{ATTEMPTS_MAX, RETRY_WINDOW, is_outage, is_retryable, is_shortage, retry_write},
 };
-use pacsvault_model::{catalog::StripeRecord, pack::is_member};
+use pacsvault_model::{catalog::StripeRecord, ids::LogIndex, pack::is_member};
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 use parking_lot::Mutex;
 
@@ -90,7 +90,7 @@ impl Client {
     ) -> Option<CompletedWrite> {
         let mut rng = self.rng.fork();
         match self
-            .attempt_put(key, content.clone(), strict, &mut rng)
+            .attempt_put(key, content.clone(), strict, None, &mut rng)
             .await
             .1
         {
@@ -117,7 +117,7 @@ impl Client {
             let attempt_indexes = &attempt_indexes;
             async move {
                 let (attempt_index, result) = client
-                    .attempt_put(key, content, strict, &mut attempt_rng)
+                    .attempt_put(key, content, strict, None, &mut attempt_rng)
                     .await;
                 attempt_indexes.lock().push(attempt_index);
                 result
@@ -164,17 +164,19 @@ impl Client {
 
     /// Makes one write attempt, uploading the content in two pieces. Returns the attempt's index in
     /// the model and its result.
-    async fn attempt_put(
+    pub(super) async fn attempt_put(
         &self,
         key: usize,
         content: Bytes,
         strict: bool,
+        unused_at: Option<LogIndex>,
         rng: &mut SimRng,
     ) -> (usize, Result<CompletedWrite, RequestError>) {
         let workload = Arc::clone(&self.workload);
         let name = key_name(key);
         let mut header = PutHeader::new(name.clone(), "application/dicom");
         header.strict = strict;
+        header.unused_at = unused_at;
         if rng.chance(500) {
             header.declared_size_bytes = Some(content.len() as u64);
         }

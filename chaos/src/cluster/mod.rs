@@ -193,10 +193,10 @@ impl Cluster {
         self.damage.lock()
     }
 
-    /// Counts a volume as damaged if it lacked its shard when a staged write was confirmed.
+    /// Counts a volume as damaged if it lacked its shard when an open pack was recovered.
     ///
     /// The leader cannot distinguish a shard that never reached a restarted node from one that the
-    /// disk lost. It therefore confirms such a write, although the write may be below the minimum
+    /// disk lost. It therefore commits such a write, although the write may be below the minimum
     /// durability until it is repaired (ADR 0005). If the write was never acknowledged, no fault
     /// accounts for the missing shard, and further damage could destroy the stripe.
     pub fn record_incomplete_writes(&self) {

@@ -407,8 +407,7 @@ impl Scenario {
             disabled_faults: BTreeSet::new(),
             skipped_faults: BTreeSet::new(),
         };
-        // Model a modality, which mostly writes new keys. Only writes of new keys use staged
-        // commits, which enter the Raft log while the shards are still being written.
+        // Model a modality, which mostly writes new keys.
         if SimRng::new(splitmix(seed ^ 0x57a6_ed00)).chance(250) {
             scenario.keys *= 5;
         }

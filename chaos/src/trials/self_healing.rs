@@ -53,7 +53,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(900);
 const FULL_PERCENT: u64 = 83;
 /// Simulated time in which background work that is due has its effect.
 const REACTION_TIME: Duration = Duration::from_secs(20);
-/// Simulated time after which the record of an acknowledged, staged write is in the catalog.
+/// Simulated time after which the record of an acknowledged write is in every replica.
 const CONFIRMATION_TIME: Duration = Duration::from_secs(1);
 
 struct Trial<'a> {

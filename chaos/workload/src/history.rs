@@ -182,6 +182,33 @@ impl History {
             .collect()
     }
 
+    /// Returns whether a gateway acknowledged an instance after `since_ms`, and no storage commitment had
+    /// confirmed its study before `position`.
+    pub fn was_arriving(
+        &self,
+        study: &Study,
+        uid: &str,
+        since_ms: u64,
+        position: Position,
+    ) -> bool {
+        let Some(sent) = self.instance(study, uid) else {
+            return false;
+        };
+        let store = &self.requests[sent.store];
+        let is_commitment = |(index, request): (usize, &Request)| {
+            matches!(&request.operation, Operation::Commit { study: uid } if *uid == study.uid)
+                && self.succeeded_before(index, position)
+        };
+        matches!(store.operation, Operation::Store(_))
+            && (store.response.as_ref()).is_some_and(|response| response.span.end_ms > since_ms)
+            && !self
+                .requests
+                .iter()
+                .enumerate()
+                .skip(sent.store)
+                .any(is_commitment)
+    }
+
     /// Returns the studies that have an acknowledged instance, starting with the newest.
     pub fn stored_studies(&self) -> impl Iterator<Item = &Study> {
         self.studies.iter().rev().filter(|study| {

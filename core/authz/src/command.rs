@@ -36,6 +36,7 @@ use pacsvault_model::{
         command::GovernanceCommand,
         expunge::ExpungeReason,
         identity::{IdentityChange, IdentityCommand},
+        open_pack::OpenPackCommand,
         removal::RemovalMode,
         tiering,
     },
@@ -155,11 +156,14 @@ pub fn rule(command: &Command) -> CommandRule<'_> {
 
     let (roles, requirement) = match command {
         Command::Commit(commit) => (WRITERS, Requirement::Commit(commit)),
-        Command::Stage(stage) => (GATEWAYS, Requirement::Commit(&stage.commit)),
-        Command::Settle(settle) => (
-            GATEWAYS,
-            One(Permission::STORE_OR_CORRECT, Object(&settle.key)),
-        ),
+        Command::OpenPack(command) => match command.as_ref() {
+            OpenPackCommand::Open(opening) => (GATEWAYS, Requirement::Commit(&opening.template)),
+            OpenPackCommand::Commit { commit, .. } => (GATEWAYS, Requirement::Commit(commit)),
+            OpenPackCommand::Seal(_) => (NODES, One(Permission::OPERATE, Cluster)),
+            OpenPackCommand::Close(study, _) => {
+                (GATEWAYS, One(Permission::STORE, Resource::Scope(study)))
+            }
+        },
         Command::Put(put) if put.commit.media_type == DELETE_MARKER => {
             (GATEWAYS, One(Permission::DELETE, Object(&put.commit.key)))
         }
@@ -610,18 +614,18 @@ fn is_witness_duty(command: &Command) -> bool {
     matches!(
         command,
         Command::RegisterGateway { .. } | Command::ForgetGateway(_)
-    ) || matches!(
-        command.governance(),
-        Some(
-            GovernanceCommand::Record(_)
-                | GovernanceCommand::MergeJournal(_)
-                | GovernanceCommand::ResetPolicy(_)
+    ) || matches!(command, Command::OpenPack(command) if matches!(**command, OpenPackCommand::Seal(_)))
+        || matches!(
+            command.governance(),
+            Some(
+                GovernanceCommand::Record(_)
+                    | GovernanceCommand::MergeJournal(_)
+                    | GovernanceCommand::ResetPolicy(_)
+            )
         )
-    )
 }
 
-/// Returns the commit record of a `Commit`, `Stage`, `Put` or pack import, or `None` for any other
-/// command.
+/// Returns the commit record that a client's command contains, if any.
 pub fn commit_record(command: &Command) -> Option<&CommitRecord> {
     if let Command::Put(put) = command {
         return Some(&put.commit);

@@ -673,8 +673,7 @@ fn hedge_delay_for(options: &Options, request: &Request) -> Option<Duration> {
                     command.command(),
                     Command::Commit(_)
                         | Command::Put(_)
-                        | Command::Stage(_)
-                        | Command::Settle(_)
+                        | Command::OpenPack(_)
                         | Command::Delete {
                             version: Some(_),
                             ..

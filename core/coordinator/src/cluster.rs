@@ -76,9 +76,6 @@ pub struct Cluster {
     pub memory: MemoryBudget,
     pub site_cache: Option<Arc<SiteCacheClient>>,
     pub operations: Arc<OperationTracker>,
-    /// A channel that has one receiver for each staged commit whose confirmation is in flight.
-    /// Waiting for the channel to close therefore waits for all confirmations.
-    pub pending_confirmations: tokio::sync::watch::Sender<()>,
     pub catalog: Arc<CatalogClient>,
     state: Arc<Mutex<ClusterState>>,
 }
@@ -104,7 +101,6 @@ impl Cluster {
             peer: catalog.peer.clone(),
             ungated_peer: peer,
             memory,
-            pending_confirmations: tokio::sync::watch::Sender::new(()),
             catalog,
             state,
         }

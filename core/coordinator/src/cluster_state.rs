@@ -35,8 +35,6 @@ pub struct ClusterState {
     /// unreachable site therefore does not delay every request with a timeout.
     deprioritized: BTreeMap<String, MonoTime>,
     pub probed_stripes: ProbedStripes,
-    /// The epoch that each volume reported with its most recently acknowledged shard.
-    pub epochs: BTreeMap<VolumeId, u64>,
     /// The number of fetches that must start before the budget for early hedged reads is full again.
     pub hedge_debt: u32,
     /// How far cluster time was ahead of this host's clock when it last rejected the time of a write.

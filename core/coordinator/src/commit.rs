@@ -1,31 +1,12 @@
 //! Commits a write to the catalog and signs its receipt.
-//!
-//! An ordinary write is committed after its shards are durable. A small write may instead be
-//! *staged*: its commit record is proposed while its shards are still in flight, which saves a
-//! round trip. The staged commit (the *stage*) is invisible until it is confirmed. See
-//! `docs/adr/0005-staged-commits.md`.
-//!
-//! # Invariants
-//!
-//! - A staged write is acknowledged only if every shard is durable on the volume that the stage
-//!   names, in the volume epoch that was known before the stage was proposed. A volume changes its
-//!   epoch before it reports a staged shard as missing, so an unchanged epoch rules out such a
-//!   report.
-//! - A staged write that does not meet this condition is committed like any other write. The
-//!   coordinator aborts the stage only if writing the stripe fails or times out, or if the ordinary
-//!   commit definitely fails.
-//! - While a stage may exist, no failure is definite, because the leader may still confirm the
-//!   stage.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use futures::future::join;
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
     catalog::{
-        Command, CommitRecord, CommittedVersion, Outcome, Rejection,
-        buckets::Put,
-        staged::{CommitDecision, Settle, Stage},
+        Command, CommitRecord, CommittedVersion, Outcome, Rejection, buckets::Put,
+        open_pack::OpenPackId,
     },
     encryption::Details,
     layout::{Layout, survival::covers},
@@ -34,24 +15,19 @@ use pacsvault_model::{
     wire::{Proposal, v1},
 };
 use pacsvault_ports::{
-    env::timeout,
     peer::{Class, ErrorCode, RequestError, rejection_to_error},
-    trace_context::{TraceContext, current_request_id},
+    trace_context::current_request_id,
 };
 
 use crate::{
     catalog_client::{CatalogResponse, unknown_outcome},
     cluster::Cluster,
     evidence::check_stored,
-    stripe::WrittenStripe,
 };
 
 /// How long a commit is retried while cluster time catches up with the voters' clocks. This is ten
 /// heartbeat intervals.
 const CLOCK_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-/// A stage is aborted if its shards take longer than this. Readers wait for a pending stage, and
-/// the leader would soon settle it without the slow shards.
-const STAGED_SHARDS_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// Signs receipts with the coordinator's certificate key.
 pub trait ReceiptSigner: Send + Sync {
@@ -65,11 +41,12 @@ pub trait ReceiptSigner: Send + Sync {
 /// An acknowledged write.
 #[derive(Debug, Clone)]
 pub struct CompletedWrite {
-    /// The version as recorded in the catalog.
+    /// The version as recorded in the catalog. Its log position is 0 if the write is not committed yet.
     pub committed: CommittedVersion,
     /// The statement of the write's durability.
     pub receipt: Receipt,
-    /// The encoded receipt with its signature, suitable for saving as a file.
+    /// The encoded receipt with its signature, suitable for saving as a file. It is empty if the write
+    /// is not committed yet (see [`crate::PutHeader::unused_at`]).
     pub signed_receipt: Vec<u8>,
     /// `false` if an earlier attempt had already stored the same content.
     pub created: bool,
@@ -82,6 +59,8 @@ pub(crate) struct Committer {
     signer: Arc<dyn ReceiptSigner>,
     principal: Principal,
     on_behalf_of: String,
+    /// See [`Proposal::open_pack`].
+    pub(crate) open_pack: Option<OpenPackId>,
 }
 
 impl Committer {
@@ -92,6 +71,7 @@ impl Committer {
             signer,
             principal,
             on_behalf_of: String::new(),
+            open_pack: None,
         }
     }
 
@@ -106,6 +86,10 @@ impl Committer {
 
     pub(crate) fn principal(&self) -> &Principal {
         &self.principal
+    }
+
+    pub(crate) fn has_same_origin(&self, other: &Self) -> bool {
+        self.principal == other.principal && self.on_behalf_of == other.on_behalf_of
     }
 
     /// Returns the subject of the certificate that signs receipts.
@@ -126,7 +110,10 @@ impl Committer {
         &self,
         commands: Vec<Command>,
     ) -> Result<CatalogResponse<Vec<Outcome>>, RequestError> {
-        let proposal = Proposal::new(self.origin(), commands);
+        let proposal = Proposal {
+            open_pack: self.open_pack,
+            ..Proposal::new(self.origin(), commands)
+        };
         let response = self.cluster.catalog.call_detailed(proposal).await?;
         let rejection_error = response.reply.iter().find_map(|outcome| match outcome {
             Outcome::Rejected(rejection) => Some(rejection_to_error(rejection)),
@@ -267,11 +254,7 @@ impl Committer {
         created: bool,
         layout: &Layout,
     ) -> Result<CompletedWrite, RequestError> {
-        self.cluster
-            .record_write(&committed.commit.key, committed.index);
-        if let Some(cache) = &self.cluster.site_cache {
-            cache.record_write(&committed.commit.key);
-        }
+        self.record_write(&committed);
         // The write is stored even if no receipt can be produced, so a failure from here on must
         // not be reported as definite.
         let details = self
@@ -317,109 +300,30 @@ impl Committer {
         }
     }
 
-    /// Stages `commit` while `stripe_write` stores its only stripe. Falls back to an ordinary
-    /// commit unless the stripe is stored exactly as `expected`.
-    pub(crate) async fn stage(
+    /// Builds the result of a write that an open pack will commit.
+    pub(crate) fn acknowledge_member(
         &self,
-        commit: CommitRecord,
+        mut committed: CommittedVersion,
         layout: &Layout,
-        expected: WrittenStripe,
-        stripe_write: impl Future<Output = Result<WrittenStripe, RequestError>> + Send,
     ) -> Result<CompletedWrite, RequestError> {
-        let mut stripe_write = pin!(stripe_write);
-        let stage = Stage {
-            commit: commit.clone(),
-            epochs: expected.epochs.clone(),
-        };
-        let stage_proposal = self.cluster.catalog.call_detailed(Proposal::new(
-            self.origin(),
-            [Command::Stage(Box::new(stage))],
-        ));
-        let (response, written) = join(
-            stage_proposal,
-            timeout(
-                self.cluster.env.as_ref(),
-                STAGED_SHARDS_TIMEOUT,
-                &mut stripe_write,
-            ),
-        )
-        .await;
-        let CatalogResponse {
-            mut reply,
-            maybe_duplicated,
-        } = response?;
-        let is_as_expected = matches!(&written, Some(Ok(written)) if *written == expected);
-        let mut stage_may_exist = match reply.pop() {
-            Some(Outcome::Committed {
-                version: committed, ..
-            }) if is_as_expected => {
-                pacsvault_model::sometimes!("recovery: staged commit acknowledged");
-                self.confirm_stage(settle_commands(
-                    &commit,
-                    CommitDecision::Confirm {
-                        persisted: expected.stripe.persisted,
-                        unreachable: 0,
-                    },
-                ));
-                return self.acknowledge(*committed, true, layout);
-            }
-            other => !matches!(other, Some(Outcome::Rejected(_))),
-        };
-        // A commit replaces its stage, so the stage is aborted only if the commit cannot follow
-        // immediately.
-        if stage_may_exist && !matches!(written, Some(Ok(_))) {
-            stage_may_exist = !self.abort_stage(&commit).await;
-        }
-        let regular_commit = async {
-            let written = if let Some(written) = written {
-                written
-            } else {
-                stripe_write.await
-            };
-            self.commit(
-                CommitRecord {
-                    stripes: vec![written?.stripe],
-                    ..commit.clone()
-                },
-                None,
-                layout,
-            )
-            .await
-        };
-        match regular_commit.await {
-            Err(error)
-                if error.class != Class::Unknown
-                    && ((stage_may_exist && !self.abort_stage(&commit).await)
-                        || maybe_duplicated) =>
-            {
-                Err(unknown_outcome(&error))
-            }
-            result => result,
-        }
+        let details = self.details(&committed)?;
+        let receipt = Receipt::new(&committed, &details, layout);
+        committed.details = Some(details);
+        Ok(CompletedWrite {
+            committed,
+            receipt,
+            signed_receipt: Vec::new(),
+            created: true,
+        })
     }
 
-    /// Aborts the stage. Returns `true` only if the stage existed and has been removed.
-    async fn abort_stage(&self, commit: &CommitRecord) -> bool {
-        pacsvault_model::sometimes!("recovery: staged commit withdrawn by its writer");
-        matches!(
-            self.propose(settle_commands(commit, CommitDecision::Abort))
-                .await
-                .as_deref(),
-            Ok([Outcome::Done])
-        )
-    }
-
-    /// Confirms a stage in the background. A crash before the confirmation loses nothing: the stage
-    /// and its shards are durable, and the leader confirms the stage itself.
-    fn confirm_stage(&self, commands: Vec<Command>) {
-        let committer = self.clone();
-        let confirmation_guard = self.cluster.pending_confirmations.subscribe();
+    /// Makes later reads of this process see `committed`.
+    pub(crate) fn record_write(&self, committed: &CommittedVersion) {
         self.cluster
-            .env
-            .spawn(Box::pin(TraceContext::current().attach(async move {
-                let _ = committer.propose(commands).await;
-                drop(confirmation_guard);
-            })));
+            .record_write(&committed.commit.key, committed.index);
+        if let Some(cache) = &self.cluster.site_cache {
+            cache.record_write(&committed.commit.key);
+        }
     }
 
     pub(crate) fn keyring(&self) -> Result<Arc<Keyring>, RequestError> {
@@ -482,14 +386,6 @@ fn meets_minimum_durability(committed: &CommittedVersion, layout: &Layout) -> bo
         .profiles
         .get(&committed.commit.profile)
         .is_some_and(|profile| covers(&committed.durability, &profile.minimum_durability))
-}
-
-fn settle_commands(commit: &CommitRecord, decision: CommitDecision) -> Vec<Command> {
-    vec![Command::Settle(Settle {
-        key: commit.key.clone(),
-        write_id: commit.write_id,
-        decision,
-    })]
 }
 
 fn durability_unconfirmed(stored: &CommittedVersion) -> RequestError {

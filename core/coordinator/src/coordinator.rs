@@ -17,7 +17,7 @@ use pacsvault_model::{
     shard::ShardHeader,
 };
 use pacsvault_ports::{
-    env::{SharedEnv, blocking, timeout},
+    env::{SharedEnv, blocking},
     peer::{
         Call, Class, ErrorCode, Find, FindPage, Freshness, List, ListPage, Locate, Peer,
         RequestError, Target, rejection_to_error,
@@ -32,6 +32,7 @@ use crate::{
     get::Download,
     isolation::state::IsolationState,
     leader_watch::LeaderWatch,
+    open_packs::PackWriters,
     operations::{Operation, OperationTracker},
     options::Options,
     put::Upload,
@@ -47,6 +48,7 @@ use crate::{
 pub struct Coordinator {
     cluster: Arc<Cluster>,
     pub(crate) committer: Committer,
+    packs: PackWriters,
     reencoder: Reencoder,
 }
 
@@ -58,17 +60,16 @@ impl Coordinator {
         peer: Arc<dyn Peer>,
         signer: Arc<dyn ReceiptSigner>,
     ) -> Self {
-        Self::with_committer(Committer::new(
-            Arc::new(Cluster::new(options, env, peer)),
-            signer,
-        ))
+        let cluster = Arc::new(Cluster::new(options, env, peer));
+        Self::with_committer(Committer::new(cluster, signer), PackWriters::default())
     }
 
-    fn with_committer(committer: Committer) -> Self {
+    fn with_committer(committer: Committer, packs: PackWriters) -> Self {
         Self {
             cluster: committer.cluster.clone(),
             reencoder: Reencoder::new(committer.clone()),
             committer,
+            packs,
         }
     }
 
@@ -90,20 +91,22 @@ impl Coordinator {
     /// `principal` and, unless it is empty, the user or system in `on_behalf_of`.
     #[must_use]
     pub fn acting_for(&self, principal: Principal, on_behalf_of: impl Into<String>) -> Self {
-        Self::with_committer(self.committer.acting_for(principal, on_behalf_of.into()))
+        Self::with_committer(
+            self.committer.acting_for(principal, on_behalf_of.into()),
+            self.packs.clone(),
+        )
     }
 
     /// Starts a write. Nothing is visible until [`Upload::finish`] commits it. Dropping the upload
     /// abandons the write.
     pub fn begin_put(&self, header: PutHeader) -> Upload {
-        let write_id = self.cluster.new_write_id();
         let committer = match header.on_behalf_of.as_str() {
             "" => self.committer.clone(),
             on_behalf_of => self
                 .committer
                 .acting_for(self.committer.principal().clone(), on_behalf_of.to_owned()),
         };
-        Upload::new(committer, header, write_id)
+        Upload::new(committer, self.packs.clone(), header)
     }
 
     /// Returns the key under which the catalog stores an object. This differs from `key` only for
@@ -518,17 +521,10 @@ impl Coordinator {
         self.committer.propose_detailed(commands)
     }
 
-    /// Waits briefly for pending confirmations of staged writes. Call this before the process
-    /// exits. Skipping the call loses no data, but readers of those writes would be delayed by a
-    /// few seconds.
+    /// Commits the writes that were acknowledged without a receipt, so that searches find them. If that
+    /// fails, or if the process exits without this call, the leader commits them a few seconds later.
     pub async fn flush(&self) {
-        let cluster = &self.cluster;
-        timeout(
-            cluster.env.as_ref(),
-            cluster.options.proposal_hedge_delay,
-            cluster.pending_confirmations.closed(),
-        )
-        .await;
+        self.packs.flush().await;
     }
 
     /// Returns the steps of a re-encoding, which can run on different nodes.

@@ -12,14 +12,14 @@
 //! # Invariants
 //!
 //! - A write is acknowledged only after its shards are durable and the catalog has accepted its
-//!   commit record. Until then the write is invisible.
+//!   commit record, or has opened a pack that admits it. It is invisible until it is committed.
 //! - The durability in a write's receipt is computed by the catalog state machine, never by this
 //!   crate. A receipt that is requested later claims no more durability than the object has at that
 //!   time.
 //! - All transfers share a memory budget of [`Options::stripe_memory_bytes`]. A stalled client
 //!   cannot keep that memory from other transfers.
 //! - A coordinator reads its own writes. A lookup sees all of its writes to that key, and a listing
-//!   sees all of its writes. Writes by other coordinators may appear as late as on any replica,
+//!   sees all that are committed. Writes by other coordinators may appear as late as on any replica,
 //!   unless the caller requests `Linearizable`.
 //! - A [`Download`] returns only bytes that were authenticated with the data key of the requested
 //!   content. In addition, every shard header is checked against the Merkle root.
@@ -46,6 +46,7 @@ pub mod isolation;
 mod leader_watch;
 mod member_reader;
 mod memory;
+mod open_packs;
 mod operations;
 mod options;
 mod own_writes;

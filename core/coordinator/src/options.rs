@@ -46,10 +46,6 @@ pub struct Options {
     pub operation_deadline: Duration,
     /// How long a write waits for outstanding shards once the durability target is met.
     pub straggler_grace: Duration,
-    /// A small write is staged if the latency to its slowest node exceeds that to its fastest node
-    /// by at least this much. Staging sends the commit record concurrently with the shards, which
-    /// saves a round trip but costs a second log entry. Zero stages every eligible write.
-    pub staging_latency_threshold: Duration,
     /// How long a read waits for a shard before it also requests another one, unless the link is
     /// known to be faster or slower.
     pub shard_hedge_delay: Duration,
@@ -83,7 +79,6 @@ impl Options {
             proposal_hedge_delay: Duration::from_secs(1),
             operation_deadline: Duration::from_secs(30),
             straggler_grace: Duration::from_millis(25),
-            staging_latency_threshold: Duration::from_millis(10),
             shard_hedge_delay: Duration::from_millis(150),
             layout_age_max: Duration::from_secs(2),
             background: false,

@@ -12,10 +12,9 @@ use std::{mem::take, sync::Arc, time::Duration};
 use bytes::Bytes;
 use pacsvault_keys::WriteEncryptor;
 use pacsvault_model::{
-    catalog::StripeRecord,
     encryption::PackState,
     ids::{ProfileName, WriteId},
-    layout::{Layout, Profile},
+    layout::Profile,
     limits::{MEDIA_TYPE_BYTES_MAX, OBJECT_BYTES_MAX, STANDALONE_BYTES_MIN},
     shard::ObjectLabel,
 };
@@ -25,20 +24,17 @@ use pacsvault_ports::{
 };
 
 use crate::{
+    catalog_client::unknown_outcome,
     cluster::Cluster,
     commit::{Committer, CompletedWrite},
     compressor::{BATCH_BYTES, Compressor},
     memory::{ParkedHandle, PartialStripe, buffer_capacity, to_usize},
+    open_packs::{PackWriters, Slot},
     operations::Operation,
     pack_format::{BLOCK_BYTES, extent_bytes_max},
     request::PutHeader,
-    stripe::WrittenStripe,
     stripe_writer::{StripePlan, StripeWriter, compute, too_large_error},
 };
-
-/// The largest stripe that is staged. For a larger one, the transfer time outweighs the saved round
-/// trip.
-const STAGED_BYTES_MAX: u64 = 4 << 20;
 
 /// The excerpts of an upload are outside the memory budget. An object that needs more stays loose,
 /// and gets its excerpts when it is packed.
@@ -55,6 +51,9 @@ pub struct Upload {
     committer: Committer,
     header: PutHeader,
     write_id: WriteId,
+    packs: PackWriters,
+    /// Set while the write can become a member of an open pack.
+    slot: Option<Slot>,
     /// Created by the first write, which resolves the profile.
     output: Option<Box<Output>>,
     size_bytes: u64,
@@ -76,11 +75,19 @@ struct Output {
 }
 
 impl Upload {
-    pub(crate) fn new(committer: Committer, header: PutHeader, write_id: WriteId) -> Self {
+    pub(crate) fn new(committer: Committer, packs: PackWriters, header: PutHeader) -> Self {
+        let slot = header
+            .unused_at
+            .and_then(|unused_at| packs.begin(&committer, &header.key, unused_at));
+        let new_write_id = || committer.cluster.new_write_id();
         Self {
+            write_id: slot
+                .as_ref()
+                .map_or_else(new_write_id, |slot| slot.write_id),
             committer,
             header,
-            write_id,
+            packs,
+            slot,
             output: None,
             size_bytes: 0,
         }
@@ -133,7 +140,7 @@ impl Upload {
     }
 
     /// Ends the content, waits for all stripes and commits the write. On success, the write is
-    /// durable and visible, and has a signed receipt.
+    /// durable. Unless [`PutHeader::unused_at`] is set, it is also visible and has a signed receipt.
     ///
     /// # Errors
     ///
@@ -151,32 +158,41 @@ impl Upload {
     async fn commit(mut self) -> Result<CompletedWrite, RequestError> {
         let mut output = self.take_output().await?;
         let object = self.end_content(&mut output).await?;
-        let mut stripes = output.stripes;
-        let cluster = &self.committer.cluster;
-        if self.header.bucket.is_none()
-            && let Some(stripe) = stripes.only_placement().await
-            && let layout = cluster.layout().await?
-            && let Some(expected) = expected_if_staged(cluster, &layout, stripe)
-        {
-            let commit =
-                stripes
-                    .plan
-                    .commit_record(object, vec![expected.stripe.clone()], layout.version);
-            let written = async move { stripes.oldest().await };
-            return self
-                .committer
-                .stage(commit, &layout, expected, written)
-                .await;
-        }
+        let result = self.acknowledge(output.stripes, object).await;
+        result.map_err(|error| match error.class {
+            Class::Unknown => error,
+            // The recovery of the pack may find the shards.
+            _ if self.slot.is_some() => unknown_outcome(&error),
+            _ => error,
+        })
+    }
+
+    /// Waits for the stripes, and commits the write unless an open pack will.
+    async fn acknowledge(
+        &mut self,
+        mut stripes: StripeWriter,
+        object: ObjectLabel,
+    ) -> Result<CompletedWrite, RequestError> {
+        let epochs = stripes.last_epochs().await?;
         let commit = stripes.finish(object).await?;
-        let layout = cluster.layout().await?;
-        self.committer
-            .commit(commit, self.header.bucket, &layout)
-            .await
+        let layout = self.committer.cluster.layout().await?;
+        if let Some(slot) = &self.slot
+            && let Some(version) = slot.acknowledge(&commit, &epochs, &layout)
+        {
+            return self.committer.acknowledge_member(version, &layout);
+        }
+        self.committer.open_pack = self.packs.prepare_commit(&commit.key).await;
+        let bucket = self.header.bucket.take();
+        let write = self.committer.commit(commit, bucket, &layout).await?;
+        if write.created && self.header.unused_at.is_some() {
+            let now = self.committer.cluster.env.now().0;
+            self.packs.offer_template(&write.committed, epochs, now);
+        }
+        Ok(write)
     }
 
     /// Checks the declared size and digest, sends the last stripe, and returns its label.
-    async fn end_content(&self, output: &mut Output) -> Result<ObjectLabel, RequestError> {
+    async fn end_content(&mut self, output: &mut Output) -> Result<ObjectLabel, RequestError> {
         output.unpark()?;
         if let Some(declared) = self.header.declared_size_bytes
             && self.size_bytes != declared
@@ -242,6 +258,12 @@ impl Upload {
             encryption,
         };
         output.send_full_stripes().await?;
+        // Recovery ignores a write with several stripes.
+        self.slot = self.slot.take().filter(|_| output.stripes.is_empty());
+        output.stripes.pinned = self
+            .slot
+            .as_ref()
+            .and_then(|slot| slot.placement(object.size_bytes));
         output.send_stripe(Some(object.clone())).await?;
         Ok(object)
     }
@@ -453,30 +475,4 @@ pub(crate) fn random_data_key(env: &dyn Env) -> [u8; 32] {
         part.copy_from_slice(&env.random().to_be_bytes());
     }
     key
-}
-
-/// For a write with one stripe, returns the placement and volume epochs with which that stripe must
-/// be stored for the staged commit to be acknowledged. Returns `None` if staging is not worthwhile,
-/// or if the epoch of a volume is unknown.
-fn expected_if_staged(
-    cluster: &Cluster,
-    layout: &Layout,
-    stripe: StripeRecord,
-) -> Option<WrittenStripe> {
-    let nodes = stripe
-        .placement
-        .iter()
-        .filter_map(|volume| Some(layout.node_of(*volume)?.id));
-    let is_worthwhile = stripe.stripe_bytes <= STAGED_BYTES_MAX
-        && cluster.links.latency_spread(nodes) >= cluster.options.staging_latency_threshold;
-    if !is_worthwhile {
-        return None;
-    }
-    let state = cluster.state();
-    let epochs = stripe
-        .placement
-        .iter()
-        .map(|volume| state.epochs.get(volume).copied())
-        .collect::<Option<_>>()?;
-    Some(WrittenStripe { stripe, epochs })
 }

@@ -37,6 +37,9 @@ pub struct PutHeader {
     /// Attributes that are known only after all content has been received, such as a checksum. Used
     /// with `bucket`.
     pub late_attributes: Option<Arc<OnceLock<Vec<Attribute>>>>,
+    /// The `unused_index` of the instance's [`v1::Arrival`]. If it is set, the write may be acknowledged
+    /// before it is committed, and then has no signed receipt.
+    pub unused_at: Option<LogIndex>,
 }
 
 impl PutHeader {
@@ -53,6 +56,7 @@ impl PutHeader {
             on_behalf_of: String::new(),
             bucket: None,
             late_attributes: None,
+            unused_at: None,
         }
     }
 }

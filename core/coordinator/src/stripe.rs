@@ -112,8 +112,13 @@ impl DurabilityRequirement<'_> {
     }
 }
 
+/// The volumes on which a member of an open pack must be stored.
+pub struct PinnedPlacement {
+    pub volumes: Vec<VolumeId>,
+    pub is_degraded: bool,
+}
+
 /// A stripe that has been written to its volumes.
-#[derive(PartialEq, Eq)]
 pub struct WrittenStripe {
     pub stripe: StripeRecord,
     /// The [`DurableShard::epoch`] in which each shard became durable, or 0 for a shard that did
@@ -173,14 +178,13 @@ impl WriteProgress {
 /// volumes. Fails unless the durable shards then meet `requirement`. Requests that are still in
 /// flight keep `memory` reserved.
 ///
-/// Before any shard is sent, `placement_sender` receives the record that the stripe will have if
-/// every shard succeeds.
+/// The `pinned` placement is tried first, unless failures have begun or ended since it was chosen.
 pub async fn persist(
     cluster: &Arc<Cluster>,
     encoded: EncodedStripe,
     requirement: &DurabilityRequirement<'_>,
     memory: &Arc<WriteReservation>,
-    placement_sender: oneshot::Sender<StripeRecord>,
+    pinned: Option<PinnedPlacement>,
 ) -> Result<WrittenStripe, RequestError> {
     let profile = requirement.profile;
     let id = encoded.shards[0].0.id;
@@ -209,7 +213,20 @@ pub async fn persist(
         }
     }
     let volumes = match placer {
-        Ok(placer) => placer.place(id.write_id, id.stripe),
+        Ok(placer) => {
+            let is_usable =
+                |volume: &VolumeId| layout.is_writable(*volume) && !avoid.contains(volume);
+            match &pinned {
+                Some(pinned)
+                    if pinned.is_degraded == placer.is_degraded()
+                        && pinned.volumes.len() == profile.code.total()
+                        && pinned.volumes.iter().all(is_usable) =>
+                {
+                    pinned.volumes.clone()
+                }
+                _ => placer.place(id.write_id, id.stripe),
+            }
+        }
         // Placement may have failed only because of the volumes that this coordinator avoids. Fetch
         // the current layout, and try once more with all nodes, unless that would cost a timeout.
         Err(_) => {
@@ -240,11 +257,6 @@ pub async fn persist(
         causes: Causes::default(),
         has_silent_node: false,
     };
-    // Only staged writes use this value, so the receiver may be gone.
-    let _ = placement_sender.send(StripeRecord {
-        persisted: u32::MAX >> (32 - progress.volumes.len()),
-        ..progress.to_record(&encoded)
-    });
     let mut to_send = progress.missing_shards();
     for round in 0..ROUNDS_MAX {
         let started_at = cluster.env.now().0;
@@ -593,7 +605,6 @@ async fn put_shard(
         .measure(cluster.env.as_ref(), node, Direction::Send, len_bytes, call)
         .await?;
     if (durable.id, durable.volume, durable.digest) == expected {
-        cluster.state().epochs.insert(volume, durable.epoch);
         return Ok(durable);
     }
     Err(RequestError::new(

@@ -31,7 +31,7 @@ use pacsvault_ports::{
 use crate::{
     cluster::{Cluster, shutdown_error},
     memory::{GrowRequest, WriteReservation, to_usize},
-    stripe::{self, DurabilityRequirement, WrittenStripe},
+    stripe::{self, DurabilityRequirement, PinnedPlacement, WrittenStripe},
     throttle::Throttle,
 };
 
@@ -64,8 +64,10 @@ pub struct StripeWriter {
     next_stripe: u32,
     in_flight: VecDeque<oneshot::Receiver<PersistResult>>,
     durable: Vec<StripeRecord>,
-    /// Receives the intended placement of the most recent stripe.
-    placement: Option<oneshot::Receiver<StripeRecord>>,
+    /// The epochs in which the last of those stripes became durable.
+    epochs: Vec<u64>,
+    /// The placement of the next stripe, if it is not free.
+    pub pinned: Option<PinnedPlacement>,
 }
 
 impl StripePlan {
@@ -103,7 +105,8 @@ impl StripeWriter {
             next_stripe: 0,
             in_flight: VecDeque::new(),
             durable: Vec::new(),
-            placement: None,
+            epochs: Vec::new(),
+            pinned: None,
         }
     }
 
@@ -215,7 +218,7 @@ impl StripeWriter {
         self.wait_until_in_flight_below(cluster.transfer_window())
             .await?;
         let (sender, receiver) = oneshot::channel();
-        let (placement_sender, placement) = oneshot::channel();
+        let pinned = self.pinned.take();
         let persist = async move {
             let requirement = DurabilityRequirement {
                 profile: &plan.profile,
@@ -226,7 +229,7 @@ impl StripeWriter {
                 encoded,
                 &requirement,
                 &Arc::new(reservation),
-                placement_sender,
+                pinned,
             )
             .await;
             // The receiver is gone if the write was abandoned. Garbage collection frees its shards.
@@ -236,23 +239,18 @@ impl StripeWriter {
             .env
             .spawn(Box::pin(TraceContext::current().attach(persist)));
         self.in_flight.push_back(receiver);
-        self.placement = Some(placement);
         Ok(())
     }
 
-    /// Returns the intended placement if the write has only one stripe.
-    pub async fn only_placement(&mut self) -> Option<StripeRecord> {
-        self.placement
-            .take()
-            .filter(|_| self.next_stripe == 1)?
-            .await
-            .ok()
+    /// Returns whether no stripe has been sent.
+    pub fn is_empty(&self) -> bool {
+        self.next_stripe == 0
     }
 
-    /// Waits for the oldest stripe in flight, which must exist.
-    pub async fn oldest(&mut self) -> PersistResult {
-        let oldest = self.in_flight.pop_front().expect("a stripe is in flight");
-        oldest.await.map_err(|_| shutdown_error())?
+    /// Waits until all stripes are durable, and returns the volume epochs of the last one.
+    pub async fn last_epochs(&mut self) -> Result<Vec<u64>, RequestError> {
+        self.wait_until_in_flight_below(1).await?;
+        Ok(self.epochs.clone())
     }
 
     /// Waits until all stripes are durable. Nothing is visible until the record is committed.
@@ -266,7 +264,9 @@ impl StripeWriter {
 
     async fn wait_until_in_flight_below(&mut self, limit: usize) -> Result<(), RequestError> {
         while self.in_flight.len() >= limit {
-            let written = self.oldest().await?;
+            let oldest = self.in_flight.pop_front().expect("a stripe is in flight");
+            let written = oldest.await.map_err(|_| shutdown_error())??;
+            self.epochs = written.epochs;
             self.durable.push(written.stripe);
         }
         Ok(())

@@ -188,7 +188,7 @@ pub struct DurableShard {
     /// The epoch of the volume, read after the shard became durable.
     ///
     /// The epoch changes each time the volume is opened, and before the volume reports a shard as
-    /// missing in response to a verification request. An epoch is never reused. Staged commits
-    /// depend on these properties (see [`crate::catalog::staged`]).
+    /// missing in response to a verification request. An epoch is never reused. Open packs
+    /// depend on these properties (see [`crate::catalog::open_pack`]).
     pub epoch: u64,
 }

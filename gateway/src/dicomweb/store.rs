@@ -283,6 +283,7 @@ pub async fn store(
             "the multipart request contains no parts".to_owned(),
         ));
     }
+    state.gateway.client.coordinator().flush().await;
     // A Failure Reason is only a number, so a header names the cause.
     let warning = results.cluster_error.map(|code| {
         [(

@@ -627,7 +627,7 @@ impl RetrieveService {
         let listing::Study {
             instances: versions,
             ..
-        } = listing::open_study(&self.gateway.client, selection, Intent::Inspect)
+        } = listing::open_study(&self.gateway.client, selection, Intent::Process)
             .await
             .map_err(|error| error.to_string())?;
         let total = u32::try_from(versions.len()).unwrap_or(u32::MAX);

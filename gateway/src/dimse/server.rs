@@ -13,7 +13,10 @@
 use std::{
     collections::{BTreeSet, HashMap},
     io,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -326,6 +329,7 @@ async fn negotiate<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
         },
         connection,
         system,
+        has_stored: AtomicBool::new(false),
     });
     let gateway = server.gateway.clone();
     let account = Account::for_peer(slot.owner().clone());
@@ -581,6 +585,8 @@ struct Session {
     titles: AssociationParameters,
     /// The services, and the configuration under which the peer was admitted to them.
     current: Mutex<(Arc<ClusterConfig>, Arc<Services>)>,
+    /// Whether this association has sent an instance.
+    has_stored: AtomicBool,
 }
 
 impl Session {
@@ -601,6 +607,13 @@ impl Session {
         }
         Ok(current.1.clone())
     }
+
+    /// Makes the instances of this association visible to searches.
+    async fn flush(&self) {
+        if self.has_stored.load(Ordering::Relaxed) {
+            self.gateway.client.coordinator().flush().await;
+        }
+    }
 }
 
 impl Service for Session {
@@ -616,6 +629,11 @@ impl Service for Session {
         };
         Box::pin(async move {
             let failure = request.failure.clone();
+            if request.command.field() == field::C_STORE {
+                self.has_stored.store(true, Ordering::Relaxed);
+            } else {
+                self.flush().await;
+            }
             let result = async { self.services()?.serve(request).await }.await;
             let activity = &self.gateway.activity;
             match (failure.get(), &result) {
@@ -627,6 +645,10 @@ impl Service for Session {
             }
             result
         })
+    }
+
+    fn release(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.flush())
     }
 }
 

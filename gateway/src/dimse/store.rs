@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! - Success is returned only after the cluster has issued a receipt, so the instance is durable.
+//! - Success is returned only after the instance is durable.
 //! - A failure that a retry can resolve has the status "Out of resources". Permanent failures have
 //!   other statuses.
 

@@ -310,6 +310,11 @@ impl DimseRequest {
 pub trait Service: Send + Sync + 'static {
     /// Handles one request. An error aborts the association.
     fn serve(self: Arc<Self>, request: DimseRequest) -> BoxFuture<'static, io::Result<()>>;
+
+    /// Runs after the last request, and before the release of the association is confirmed.
+    fn release(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
 }
 
 impl Association {
@@ -676,6 +681,7 @@ impl Association {
                     while let Some(result) = tasks.join_next().await {
                         result.map_err(io::Error::other)??;
                     }
+                    service.release().await;
                     return Ok(pdu::release_response());
                 }
                 // The peer has ended the association, so there is no final PDU to send.

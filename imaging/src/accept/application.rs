@@ -137,6 +137,7 @@ async fn receive(
     let incoming = Box::pin(Incoming::receive(sender, file.boxed(), None)).await;
     let mut incoming =
         incoming.map_err(|error| input_error.get().cloned().unwrap_or_else(|| error.into()))?;
+    incoming.needs_receipt = !options.skip_receipt;
     incoming.put_header.strict = options.strict;
     incoming.put_header.declared_size_bytes = options
         .size_bytes

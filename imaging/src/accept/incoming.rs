@@ -17,7 +17,7 @@ use pacsvault_dicom::{
     validation::{self, AffectedSop, DeclaredDataSet, Defect},
 };
 use pacsvault_model::{
-    ids::ObjectKey,
+    ids::{LogIndex, ObjectKey},
     study_view::{assign_issuer, replace},
     wire::v1,
 };
@@ -50,6 +50,8 @@ pub struct Incoming {
     transcoder: Option<Transcoder>,
     /// Set if `content` has failed because the file is incomplete.
     defect: Arc<OnceLock<Defect>>,
+    /// Whether the instance must be committed before it is acknowledged.
+    pub(super) needs_receipt: bool,
     /// The size of the prefix that was prepended to the file.
     pub(super) added_bytes: u64,
     pub(super) put_header: PutHeader,
@@ -162,6 +164,7 @@ impl Incoming {
             note,
             transcoder: None,
             defect,
+            needs_receipt: false,
             added_bytes: prefix.len() as u64,
             put_header,
             content,
@@ -214,7 +217,8 @@ impl Incoming {
         Ok(self.header)
     }
 
-    /// Applies the instance if it is a rejection note, and stores it.
+    /// Applies the instance if it is a rejection note, and stores it. Searches may not find it until
+    /// [`pacsvault_coordinator::Coordinator::flush`] has been called.
     ///
     /// # Errors
     /// An error means that nothing was stored, except that the outcome is unknown after a
@@ -287,6 +291,10 @@ impl Incoming {
             ..
         } = self;
         if arrival.stored_content_id.is_empty() {
+            let mut put_header = put_header.clone();
+            if !self.needs_receipt && arrival.unused_index > 0 {
+                put_header.unused_at = Some(LogIndex(arrival.unused_index));
+            }
             let (result, source) = if matches!(route, Route::StoreOnce) {
                 let source = Source::stream_with_budget(content, |_| false);
                 (

@@ -3,7 +3,7 @@
 //!
 //! # Invariants
 //!
-//! - Success is reported only after the cluster has returned a receipt.
+//! - Success is reported only after the instance is durable.
 //! - The stored object is exactly the received bytes. If they lack part of the prefix that a DICOM
 //!   file has before its data set, the missing part is prepended.
 //! - An instance that is already stored is acknowledged with the stored file if it has the same content.

@@ -22,6 +22,8 @@ pub struct StoreOptions {
     pub profile: Option<ProfileName>,
     /// Whether the write fails if it cannot reach its durability target.
     pub strict: bool,
+    /// Whether the write may be acknowledged before it is committed, without a signed receipt.
+    pub skip_receipt: bool,
     /// The Issuer of Patient ID for an instance that has none, instead of the tenant's home issuer. An
     /// empty string assigns none.
     pub default_issuer: Option<String>,

@@ -63,7 +63,7 @@ impl StudyContents {
             study,
             series: None,
         };
-        let opened = Box::pin(listing::open_study(&archive, selection, Intent::Inspect)).await?;
+        let opened = Box::pin(listing::open_study(&archive, selection, Intent::Process)).await?;
         let versions = [opened.instances, opened.hidden].concat();
         let to_instance = |version: CommittedVersion| {
             Some(Instance {

@@ -55,6 +55,9 @@ pub enum Intent {
     Inspect,
     /// It reads them, so the read can be audited together with the listing.
     Read,
+    /// It changes or exports the study as a whole, so it also waits for the acknowledged instances that
+    /// are not committed yet.
+    Process,
 }
 
 /// Returns one page of search results, and the reservation for its rows.
@@ -98,7 +101,7 @@ async fn reserve_results(
 }
 
 /// Returns the selected instances and the view of their study.
-/// Both are linearizable. Their memory stays reserved until the current request ends.
+/// Both reflect every commit. Their memory stays reserved until the current request ends.
 ///
 /// Only the view waits for the leader. Any replica that has reached its log index can then serve
 /// the pages of the listing.
@@ -124,6 +127,7 @@ pub async fn open_study(
     let freshness = match covered_index {
         // The study has versions in the trash.
         LogIndex(0) => Freshness::Linearizable,
+        _ if intent == Intent::Process => Freshness::Linearizable,
         index => Freshness::AtLeast(index),
     };
     let (versions, documents): (Vec<_>, _) = objects(archive, tenant, scope, freshness)

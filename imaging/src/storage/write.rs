@@ -13,7 +13,7 @@ pub struct PutOutput {
     /// durability.
     pub receipt: Receipt,
     /// The signed receipt. It can be saved and checked later with
-    /// `receipt::verify`.
+    /// `receipt::verify`. It is empty if the write is durable but not committed yet.
     pub signed_receipt: Vec<u8>,
     /// Whether this attempt created a version. It is false if an earlier attempt or another client
     /// had already stored the same content as the current version.

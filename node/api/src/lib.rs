@@ -216,6 +216,7 @@ async fn store(
     let options = StoreOptions {
         profile: parse_optional_text("profile", &header.profile)?,
         strict: header.strict,
+        skip_receipt: header.skip_receipt,
         default_issuer: header.default_issuer,
         size_bytes: header.size_bytes,
         digest: digest.transpose()?.map(Digest),
@@ -231,14 +232,18 @@ async fn store(
         }
     });
     let stored = accept::store_stream(&archive, &tenant, &options, file.boxed()).await?;
-    Ok(api::StoreResponse {
-        receipt: Some(convert(&v1::Receipt::from(&stored.output.receipt))),
-        signed_receipt: stored.output.signed_receipt.into(),
+    let mut response = api::StoreResponse {
         created: stored.output.created,
         is_pending: !stored.output.receipt.key.is_instance(),
         is_equivalent: stored.is_equivalent,
         warnings: stored.warnings,
-    })
+        ..Default::default()
+    };
+    if !options.skip_receipt {
+        response.receipt = Some(convert(&v1::Receipt::from(&stored.output.receipt)));
+        response.signed_receipt = stored.output.signed_receipt.into();
+    }
+    Ok(response)
 }
 
 async fn next_part(

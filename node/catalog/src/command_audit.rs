@@ -9,12 +9,10 @@ use pacsvault_model::{
         Command, CommittedVersion, Error, Outcome, Rejection, View,
         audit::AccessEvent,
         command::{DrainTarget, GovernanceCommand, WrappedItem},
-        staged::StagedCommit,
     },
     documents::{CORRECTION, is_disposable},
     ids::{Date, ObjectScope},
     layout::{NodeState, VolumeState},
-    origin::Origin,
     pack::PackCommand,
     wire::v1::FeedEventType,
 };
@@ -23,35 +21,29 @@ use crate::{
     approval,
     audit::{self, AuditEvent},
     audit_batches,
-    context::{CommandContext, CommandError},
+    context::CommandError,
     feed, objects, rejections, retention, tiering,
     txn::Txn,
 };
 
-/// Records the outcome of `command` in the audit log. If the command confirms a staged commit,
-/// `confirmed` is that commit.
+/// Records the outcome of `command` in the audit log.
 pub(crate) fn record_outcome(
     txn: &mut Txn<'_, '_>,
     command: &Command,
     outcome: &Result<Outcome, CommandError>,
-    confirmed: Option<&StagedCommit>,
 ) -> Result<(), Error> {
     if let (Command::Commit(_), Ok(Outcome::Committed { version, .. })) = (command, outcome) {
         rejections::on_stored(txn, &version.commit.key)?;
-    } else if let (Ok(_), Some(staged)) = (outcome, confirmed) {
-        rejections::on_stored(txn, &staged.record.commit.key)?;
     }
-    match (command, outcome, confirmed) {
+    match (command, outcome) {
         (
             Command::Commit(_) | Command::Put(_),
             Ok(Outcome::Committed {
                 version: committed,
                 created: true,
             }),
-            _,
-        ) => record_commit(txn, committed, txn.context.origin)?,
-        (_, Ok(_), Some(staged)) => record_commit(txn, &staged.record, &staged.record.origin)?,
-        (Command::Replace(replace), Ok(Outcome::Committed { created: true, .. }), _) => {
+        ) => record_commit(txn, committed)?,
+        (Command::Replace(replace), Ok(Outcome::Committed { created: true, .. })) => {
             objects::index_replaced(
                 txn.overlay,
                 &ObjectScope::containing(&replace.commit.key),
@@ -63,7 +55,7 @@ pub(crate) fn record_outcome(
                 replace.version,
             ));
         }
-        (_, Ok(_), None) => success_events(txn.overlay, command)?
+        (_, Ok(_)) => success_events(txn.overlay, command)?
             .into_iter()
             .for_each(|event| txn.record(event)),
         (
@@ -74,28 +66,26 @@ pub(crate) fn record_outcome(
                 | Rejection::DeletionsSuspended(_)
                 | Rejection::TrashFull(_),
             )),
-            _,
         ) => {
             denied_access(command)
                 .iter()
                 .try_for_each(|denial| txn.audit.record_access(txn.overlay, txn.context, denial))?;
         }
-        (_, Err(CommandError::Rejected(Rejection::ReplacementDenied(_))), _) => {
+        (_, Err(CommandError::Rejected(Rejection::ReplacementDenied(_)))) => {
             record_denied_write(txn, command, "replace")?;
         }
-        (_, Err(CommandError::Rejected(Rejection::InstanceRejected(_))), _) => {
+        (_, Err(CommandError::Rejected(Rejection::InstanceRejected(_)))) => {
             record_denied_write(txn, command, "store-rejected")?;
         }
-        (_, Err(CommandError::Rejected(Rejection::QuotaExceeded(_))), _) => {
+        (_, Err(CommandError::Rejected(Rejection::QuotaExceeded(_)))) => {
             record_denied_write(txn, command, "exceed-quota")?;
         }
-        (_, Err(CommandError::Rejected(Rejection::StorageQuotaExceeded(_))), _) => {
+        (_, Err(CommandError::Rejected(Rejection::StorageQuotaExceeded(_)))) => {
             record_denied_write(txn, command, "exceed-storage-quota")?;
         }
         (
             Command::Governance(governance),
             Err(CommandError::Rejected(Rejection::ApprovalRequired(_) | Rejection::Blocked(_))),
-            _,
         ) => {
             if let GovernanceCommand::Approve(digest) = **governance
                 && let Some(request) = approval::request(txn.overlay, digest)?
@@ -106,36 +96,24 @@ pub(crate) fn record_outcome(
                 });
             }
         }
-        (_, Err(_), _) => {}
+        (_, Err(_)) => {}
     }
     Ok(())
 }
 
-/// Records a new version under the origin of its writer. Unless the version is disposable, this
+/// Records a new version. Unless the version is disposable, this
 /// also queues its study for retention evaluation, marks the study as recently used (see
 /// `crate::tiering`), and reports an instance or a correction to the change feed.
-fn record_commit(
-    txn: &mut Txn<'_, '_>,
-    committed: &CommittedVersion,
-    writer: &Origin,
-) -> Result<(), Error> {
+fn record_commit(txn: &mut Txn<'_, '_>, committed: &CommittedVersion) -> Result<(), Error> {
     let commit = &committed.commit;
-    let writer_context = CommandContext {
-        origin: writer,
-        ..txn.context
-    };
     if !is_disposable(&commit.media_type) {
         retention::on_version_added(
             txn.overlay,
             txn.context,
             &ObjectScope::containing(&commit.key),
         )?;
-        tiering::on_write(
-            &mut txn.with_context(writer_context),
-            &ObjectScope::containing(&commit.key),
-        )?;
+        tiering::on_write(txn, &ObjectScope::containing(&commit.key))?;
     }
-    let txn = &mut txn.with_context(writer_context);
     if commit.media_type == CORRECTION {
         txn.record(AuditEvent::for_version(
             "correct",
@@ -239,8 +217,7 @@ fn success_events(view: &dyn View, command: &Command) -> Result<Vec<AuditEvent<'
         | Command::RegisterGateway { .. }
         | Command::ForgetGateway(_)
         | Command::Commit(_)
-        | Command::Stage(_)
-        | Command::Settle(_)
+        | Command::OpenPack(_)
         | Command::Replace(_)
         | Command::Pack(_)
         | Command::Delete { .. }
@@ -289,7 +266,6 @@ fn record_denied_write(
             };
             &commit.key
         }
-        // The coordinator repeats a rejected `Stage` as a `Commit`.
         _ => return Ok(()),
     };
     let denial = AccessEvent {

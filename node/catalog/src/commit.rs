@@ -1,5 +1,4 @@
-//! Commits a write, which makes it a visible version. A write is either committed directly, or
-//! staged while its shards are being written and confirmed afterwards.
+//! Commits a write, which makes it a visible version.
 //!
 //! # Invariants
 //!
@@ -19,17 +18,17 @@
 //! [`crate::durability`], [`crate::validation`], [`crate::replacement`], [`crate::storage_quota`]
 //! and [`crate::write_quota`] state the conditions for accepting a write.
 
+use std::collections::BTreeMap;
+
 use pacsvault_model::{
     catalog::{
-        CommitRecord, CommittedVersion, Error, Outcome, Rejection, View,
-        command::Relocation,
-        staged::{CommitDecision, Settle, Stage},
+        CommitRecord, CommittedVersion, Error, Outcome, Rejection, View, command::Relocation,
+        structure::check_structure,
     },
     documents::{DELETE_MARKER, is_disposable},
     health::persisted_shards,
     ids::{ObjectScope, StripeIndex, VersionNumber, WallMillis, WriteId},
     limits::WRITE_WINDOW_MILLIS,
-    origin::Principal,
     wire::{decode_framed, encode_framed, v1},
 };
 
@@ -39,17 +38,16 @@ use crate::{
     buckets,
     context::{CommandContext, CommandError},
     deliveries,
-    durability::{DurabilityChecker, lower_recorded},
+    durability::DurabilityChecker,
     erasure, instance_uids, key_rotation, keys,
     objects::{by_write_id, read_object, read_version, resolve},
     overlay::Overlay,
-    pending_packs,
     queue::Queue,
     rejections,
     replacement::{self, Decision},
     retention, storage_quota,
     txn::Txn,
-    validation::{already_committed, check_structure, current_encoding, next_version},
+    validation::{already_committed, current_encoding, next_version},
     versions::Versions,
     write_quota,
 };
@@ -87,12 +85,8 @@ pub(crate) fn commit(
             current_encoding(txn.overlay, earlier)?,
         )?);
     }
-    // A staged commit may have been acknowledged before the instance was rejected, or before its
-    // key generation was retired.
-    if versions.staging.find_staged(commit)?.is_none() {
-        rejections::check_storable(txn.overlay, &commit.key)?;
-        key_rotation::check_not_retired(txn.overlay, commit)?;
-    }
+    rejections::check_storable(txn.overlay, &commit.key)?;
+    key_rotation::check_not_retired(txn.overlay, commit)?;
     let name = keys::object_name(&commit.key);
     let object = read_object(txn.overlay, &name)?.unwrap_or_default();
     let assessment = durability.assess(layout, commit, latest_profile);
@@ -168,16 +162,20 @@ pub(crate) fn commit(
             });
         }
     }
-    let uid_claim = instance_uids::claim(txn, &versions.staging, &commit.key)?;
+    let uid_claim = instance_uids::claim(txn.overlay, &commit.key)?;
     if object.current.is_none() {
+        versions
+            .open_packs
+            .check_new_instance(txn.context, &commit.key)?;
         replacement::check_uid_reuse(txn, commit, &uid_claim)?;
     }
     erasure::check_not_canceled(txn, commit)?;
-    storage_quota::check_commit(txn, &versions.staging, commit, current)?;
+    storage_quota::check_commit(txn, &versions.open_packs, commit, current)?;
     let admission = write_quota::admit(txn, commit)?;
     let settings = buckets::default_settings(txn, commit)?;
     let committed = CommittedVersion {
         settings,
+        relocations: unreachable_locations(txn.context, commit),
         ..next_version(
             layout,
             txn.context,
@@ -192,7 +190,6 @@ pub(crate) fn commit(
     if let Some(previous) = &same_content {
         deliveries::record(txn.overlay, txn.context, previous)?;
     }
-    versions.staging.unstage(txn.overlay, &commit.key);
     versions.store_version(txn, &name, object, &committed)?;
     Ok(Outcome::Committed {
         version: Box::new(committed),
@@ -200,139 +197,20 @@ pub(crate) fn commit(
     })
 }
 
-/// Stages a commit. Only the simple case is accepted: a single stripe, entirely on writable
-/// volumes, for a key without a current version. After a rejection, the coordinator commits
-/// normally once the shards are durable.
-pub(crate) fn stage(
-    txn: &mut Txn<'_, '_>,
-    versions: &mut Versions,
-    durability: &mut DurabilityChecker,
-    stage: &Stage,
-) -> Result<Outcome, CommandError> {
-    let Stage { commit, epochs } = stage;
-    let layout = txn.layout;
-    let (encoding_profile, latest_profile) = durability.profiles_for(layout, commit)?;
-    check_structure(commit, encoding_profile, layout).map_err(Rejection::Malformed)?;
-    if let Some(earlier) = versions
-        .staging
-        .find_staged(commit)?
-        .filter(|earlier| earlier.commit == *commit)
-    {
-        return Ok(Outcome::Committed {
-            version: Box::new(without_source(earlier.clone())),
-            created: true,
-        });
-    }
-    let object = read_object(txn.overlay, &keys::object_name(&commit.key))?.unwrap_or_default();
-    let is_complete = |stripe: &pacsvault_model::catalog::StripeRecord| {
-        stripe.persisted.count_ones() as usize == commit.code.total()
-            && stripe
-                .placement
-                .iter()
-                .all(|volume| layout.is_writable(*volume))
-    };
-    let is_fully_placed = epochs.len() == commit.code.total()
-        && matches!(&commit.stripes[..], [stripe] if is_complete(stripe));
-    let is_new = object.current.is_none()
-        && !versions.staging.contains(&commit.key)
-        && by_write_id(txn.overlay, commit.write_id)?.is_none()
-        && !pending_packs::contains(txn.overlay, commit.write_id)?
-        && !is_deduplicated(txn.overlay, commit.write_id)?;
-    if !(is_fully_placed && is_new) || versions.staging.is_full() {
-        return Err(Rejection::NotAllowed(
-            "this write cannot be staged; commit it after its shards are durable".to_owned(),
-        )
-        .into());
-    }
-    let assessment = durability.assess(layout, commit, latest_profile);
-    rejections::check_storable(txn.overlay, &commit.key)?;
-    key_rotation::check_not_retired(txn.overlay, commit)?;
-    erasure::check_not_canceled(txn, commit)?;
-    storage_quota::check_commit(txn, &versions.staging, commit, None)?;
-    let admission = write_quota::admit(txn, commit)?;
-    let uid_claim = instance_uids::claim(txn, &versions.staging, &commit.key)?;
-    replacement::check_uid_reuse(txn, commit, &uid_claim)?;
-    let settings = buckets::default_settings(txn, commit)?;
-    let record = CommittedVersion {
-        settings,
-        // The audit record is written when the commit is confirmed, and needs the source.
-        origin: txn.context.origin.clone(),
-        ..next_version(
-            layout,
-            txn.context,
-            commit,
-            &object,
-            latest_profile,
-            assessment,
-        )?
-    };
-    admission.count(txn);
-    uid_claim.record(txn);
-    versions.staging.stage(txn.overlay, &record, epochs);
-    Ok(Outcome::Committed {
-        version: Box::new(without_source(record)),
-        created: true,
-    })
-}
-
-/// Confirms or aborts a staged commit. If some shards are not known to be durable, the recorded
-/// durability is lowered to match.
-pub(crate) fn resolve_staged(
-    txn: &mut Txn<'_, '_>,
-    versions: &mut Versions,
-    settle: &Settle,
-) -> Result<Outcome, CommandError> {
-    let layout = txn.layout;
-    let staged = versions
-        .staging
-        .all()
-        .get(&settle.key)
-        .filter(|staged| staged.record.commit.write_id == settle.write_id);
-    let not_staged =
-        || Rejection::Changed(format!("the staged commit of write {}", settle.write_id));
-    let mut committed = without_source(staged.ok_or_else(not_staged)?.record.clone());
-    let caller = &txn.context.origin.principal;
-    if *caller != committed.origin.principal && !matches!(caller, Principal::Node(_)) {
-        return Err(Rejection::NotAllowed(
-            "only the original writer or a node can confirm or abort a staged commit".to_owned(),
-        )
-        .into());
-    }
-    versions.staging.unstage(txn.overlay, &settle.key);
-    let CommitDecision::Confirm {
-        persisted,
-        unreachable: unreachable_shards,
-    } = settle.decision
-    else {
-        return Ok(Outcome::Done);
-    };
-    let stripe = &mut committed.commit.stripes[0];
-    if stripe.persisted & !persisted != 0 {
-        stripe.persisted &= persisted;
-        let former = persisted_shards(&stripe.placement, unreachable_shards & !persisted)
-            .into_iter()
-            .map(|placed| (placed.shard, placed.volume));
-        committed.relocations.insert(
-            StripeIndex(0),
-            Relocation {
-                index: txn.context.index,
-                former: former.collect(),
-            },
-        );
-        lower_recorded(layout, &mut committed);
-    }
-    let name = keys::object_name(&settle.key);
-    let object = read_object(txn.overlay, &name)?.unwrap_or_default();
-    versions.store_version(txn, &name, object, &committed)?;
-    Ok(Outcome::Done)
-}
-
-/// Returns a staged version as it will be stored once it is confirmed.
-fn without_source(staged: CommittedVersion) -> CommittedVersion {
-    CommittedVersion {
-        origin: staged.origin.without_source(),
-        ..staged
-    }
+/// Returns the volumes that may have the shards of a recovered member that are not known to be durable.
+fn unreachable_locations(
+    context: CommandContext<'_>,
+    commit: &CommitRecord,
+) -> BTreeMap<StripeIndex, Relocation> {
+    let unreachable = context.member_unreachable.filter(|mask| *mask != 0);
+    BTreeMap::from_iter(unreachable.map(|mask| {
+        let shards = persisted_shards(&commit.stripes[0].placement, mask).into_iter();
+        let relocation = Relocation {
+            index: context.index,
+            former: shards.map(|placed| (placed.shard, placed.volume)).collect(),
+        };
+        (StripeIndex(0), relocation)
+    }))
 }
 
 /// Returns whether this write was deduplicated. No command can then commit it, so its shards are

@@ -1,7 +1,7 @@
 //! The context in which a command is applied, and the two ways in which a command can fail.
 
 use pacsvault_model::{
-    catalog::{Error, Rejection, ViewError},
+    catalog::{Error, Rejection, ViewError, open_pack::OpenPackId},
     ids::{LogIndex, Term, WallMillis},
     origin::{Origin, Principal},
     wire::{InvalidField, v1},
@@ -57,6 +57,10 @@ pub(crate) struct CommandContext<'a> {
     pub forbids_replacement: bool,
     /// Whether the command comes from the review list (see `crate::replay`).
     pub is_replay: bool,
+    /// The open pack of which the caller claims to be the writer.
+    pub open_pack: Option<OpenPackId>,
+    /// Set if the command commits a member of that pack. See `crate::open_packs::Member::unreachable`.
+    pub member_unreachable: Option<u32>,
 }
 
 impl<'a> CommandContext<'a> {
@@ -70,7 +74,15 @@ impl<'a> CommandContext<'a> {
             bypasses_governance: false,
             forbids_replacement: false,
             is_replay: false,
+            open_pack: None,
+            member_unreachable: None,
         }
+    }
+
+    /// Returns whether the command may already have been acknowledged, so that it is too late to refuse it
+    /// because of its sender, a quota or its durability.
+    pub fn is_acknowledged(&self) -> bool {
+        self.is_replay || self.member_unreachable.is_some()
     }
 
     /// Returns whether a node has proposed the command in its own name.

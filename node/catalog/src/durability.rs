@@ -4,8 +4,8 @@
 //!
 //! - A version is committed only if, in the layout of that moment, every stripe meets the minimum
 //!   durability of the latest version of its profile, and also the durability target if the write
-//!   is strict. A staged commit is not checked again when it is confirmed, and neither is a
-//!   write that is replayed after a rewind.
+//!   is strict. A member of an open pack is not checked again, and neither is a write that is
+//!   replayed after a rewind.
 //! - The recorded durability is the set of failures that *every* stripe tolerates.
 //! - Cached evaluations are discarded whenever the layout changes.
 

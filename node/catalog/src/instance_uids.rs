@@ -23,7 +23,6 @@ use crate::{
     overlay::Overlay,
     tables::{Table, scope_prefix},
     txn::Txn,
-    versions::staging::Staging,
 };
 
 /// If a UID has this many rows in the index of packed instances, the study is scanned instead.
@@ -49,7 +48,7 @@ impl Claim {
 }
 
 /// Looks up the SOP Instance UID in `key`.
-pub(crate) fn claim(txn: &Txn<'_, '_>, staging: &Staging, key: &ObjectKey) -> Result<Claim, Error> {
+pub(crate) fn claim(view: &dyn View, key: &ObjectKey) -> Result<Claim, Error> {
     let (Some(study), Some(series), Some(instance)) = (key.study(), key.series(), key.instance())
     else {
         return Ok(Claim::Unchanged);
@@ -57,11 +56,11 @@ pub(crate) fn claim(txn: &Txn<'_, '_>, staging: &Staging, key: &ObjectKey) -> Re
     let prefix = scope_prefix(&ObjectScope::containing(key));
     let row = Table::InstanceUid.key(&[&prefix, instance.as_str().as_bytes()]);
     let series = series.as_str().as_bytes().to_vec();
-    let first_series = txn.overlay.get(&row)?;
+    let first_series = view.get(&row)?;
     if first_series.as_ref() == Some(&series) {
         return Ok(Claim::Unchanged);
     }
-    let packed = packed_series(txn.overlay, &prefix, key, instance)?;
+    let packed = packed_series(view, &prefix, key, instance)?;
     for other_series in first_series
         .into_iter()
         .chain(packed)
@@ -72,9 +71,8 @@ pub(crate) fn claim(txn: &Txn<'_, '_>, staging: &Staging, key: &ObjectKey) -> Re
             instance: instance.clone(),
         };
         let other = ObjectKey::in_study(key.tenant.clone(), study.clone(), item);
-        let exists = staging.contains(&other)
-            || read_object(txn.overlay, &keys::object_name(&other))?
-                .is_some_and(|object| object.current.is_some());
+        let exists = read_object(view, &keys::object_name(&other))?
+            .is_some_and(|object| object.current.is_some());
         if exists {
             return Ok(Claim::Conflict(other));
         }

@@ -19,7 +19,7 @@
 //! | 13 | write ID | version, object name; empty if the write was released | commit, replace, release | expiry of a released write |
 //! | 14 | write ID | record that was replaced by another encoding or released, marked as deleted | replace, release | expiry of a released write; otherwise not yet |
 //! | 15 | write ID | version and object name to which the write was deduplicated | deduplicated commit | a later commit, after the write window |
-//! | 16 | write ID | staged commit | stage | confirm, abort, commit |
+//! | 16 | ID of an open pack | open pack | open | close |
 //! | 17 | last object name of the chunk | current versions of packed instances, unless they have a row 10 | activation or import of a pack | erasure |
 //! | 18 | digest (5 bytes) of tenant and SOP Instance UID, series number | – | activation or import of a pack | never |
 //! | 20 | placement u64 | volumes | first commit or relocate that uses it | never |
@@ -56,6 +56,7 @@ use pacsvault_model::{
         Error,
         buckets::RESERVED_PREFIX,
         command::SharedName,
+        open_pack::OpenPackId,
         query::{COLLECTION, ListScope, OBJECT},
     },
     ids::{
@@ -80,7 +81,7 @@ const VERSION: u8 = 0x11;
 const WRITE: u8 = 0x13;
 const REPLACED: u8 = 0x14;
 const DEDUPLICATED: u8 = 0x15;
-const STAGED: u8 = 0x16;
+const OPEN_PACK: u8 = 0x16;
 const MEMBER_CHUNK: u8 = 0x17;
 const PACKED_UID: u8 = 0x18;
 const PLACEMENT: u8 = 0x20;
@@ -174,12 +175,12 @@ pub(crate) fn profiles() -> Range {
     prefix_range(vec![PROFILE])
 }
 
-pub(crate) fn staged(write_id: WriteId) -> Vec<u8> {
-    build(STAGED, &[&write_id.0])
+pub(crate) fn open_pack(id: OpenPackId) -> Vec<u8> {
+    build(OPEN_PACK, &[&id.0])
 }
 
-pub(crate) fn all_staged() -> Range {
-    prefix_range(vec![STAGED])
+pub(crate) fn all_open_packs() -> Range {
+    prefix_range(vec![OPEN_PACK])
 }
 
 /// Returns the prefix of the packing backlog of a study or bucket, given its [`collection_prefix`].

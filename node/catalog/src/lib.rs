@@ -75,6 +75,7 @@ pub mod node_keys;
 pub mod object_changes;
 pub mod object_lock;
 pub mod objects;
+pub mod open_packs;
 mod overlay;
 mod pack_usage;
 pub mod packs;

@@ -20,10 +20,11 @@ use pacsvault_model::{
     catalog::{
         COMMANDS_VERSION, Command, Error, Outcome, Rejection, View,
         command::GovernanceCommand,
-        staged::{CommitDecision, StagedCommits},
+        identity::IdentityChange,
+        open_pack::{OpenPackCommand, OpenPacks},
     },
     config::ClusterConfig,
-    ids::{Digest, LogIndex, Term, WallMillis},
+    ids::{Digest, LogIndex, ObjectScope, Term, WallMillis},
     layout::{Layout, NodeState, VolumeState},
     origin::Origin,
     policy::Policy,
@@ -43,6 +44,7 @@ use crate::{
     enrollment, erasure, feed, gateways, identity, jobs, key_rotation, keys, labels, lease,
     object_changes::Position,
     object_lock,
+    open_packs::{self, Member},
     overlay::Overlay,
     packs, provenance, purged_studies, queue, reencode, released, removal, repair,
     replay::{self, Decision},
@@ -58,7 +60,7 @@ pub struct Machine {
     digest: Digest,
     applied: LogIndex,
     pub(crate) cluster: Cluster,
-    versions: Versions,
+    pub(crate) versions: Versions,
     pub(crate) access: Access,
     pub(crate) audit: AuditLog,
     /// If set, collects the commands that succeed, including those of jobs and approvals.
@@ -129,9 +131,9 @@ impl Machine {
         self.access.config()
     }
 
-    /// Returns the commits that are staged.
-    pub fn staged(&self) -> StagedCommits {
-        self.versions.staging.all().clone()
+    /// Returns the packs that are open.
+    pub fn open_packs(&self) -> OpenPacks {
+        self.versions.open_packs.all().clone()
     }
 
     /// Returns catalog time, which is the latest time of all applied entries.
@@ -223,6 +225,7 @@ impl Machine {
         for proposal in &entry.proposals {
             let context = CommandContext {
                 forbids_replacement: proposal.forbids_replacement,
+                open_pack: proposal.open_pack,
                 ..CommandContext::new(index, term, self.time, &proposal.origin)
             };
             for command in proposal.iter() {
@@ -251,18 +254,16 @@ impl Machine {
         context: CommandContext<'_>,
         command: &Command,
     ) -> Result<Outcome, CommandError> {
-        if !context.is_replay {
+        if !context.is_acknowledged() {
             self.access.check_origin(context, command)?;
         }
-        // Resolving a staged commit removes it, so keep a copy for the audit record.
-        let confirmed = match command {
-            Command::Settle(settle) if settle.decision != CommitDecision::Abort => {
-                self.versions.staging.all().get(&settle.key).cloned()
-            }
-            _ => None,
-        };
         let discarded = review::discarded_by(overlay, command)?;
         let outcome = self.dispatch(overlay, context, command);
+        if let Err(CommandError::Rejected(Rejection::CommitPending(packs))) = &outcome {
+            for id in packs {
+                self.versions.open_packs.seal(overlay, *id);
+            }
+        }
         if let (Some(trace), Ok(outcome)) = (&mut self.trace, &outcome) {
             trace.push(Executed {
                 command: command.clone(),
@@ -287,7 +288,7 @@ impl Machine {
             policy: &policy,
             audit: &mut self.audit,
         };
-        command_audit::record_outcome(txn, command, &outcome, confirmed.as_deref())?;
+        command_audit::record_outcome(txn, command, &outcome)?;
         outcome
     }
 
@@ -394,10 +395,31 @@ impl Machine {
             Command::Commit(record) => {
                 commit::commit(&mut txn?, versions, cluster.durability(), record)
             }
-            Command::Stage(stage) => {
-                commit::stage(&mut txn?, versions, cluster.durability(), stage)
-            }
-            Command::Settle(settle) => commit::resolve_staged(&mut txn?, versions, settle),
+            Command::OpenPack(command) => match command.as_ref() {
+                OpenPackCommand::Open(opening) => {
+                    let packs = &mut versions.open_packs;
+                    open_packs::open(&mut txn?, packs, cluster.durability(), opening)
+                }
+                OpenPackCommand::Commit {
+                    commit,
+                    unreachable,
+                } => {
+                    let member = Member::admit(&txn?, &versions.open_packs, commit, *unreachable)?;
+                    let commit = Command::Commit(Box::new(member.commit.clone()));
+                    let outcome = self.execute(overlay, member.context(context), &commit)?;
+                    if matches!(outcome, Outcome::Committed { created: true, .. }) {
+                        self.versions.open_packs.put(overlay, member.updated_pack());
+                    }
+                    Ok(outcome)
+                }
+                OpenPackCommand::Seal(id) => {
+                    versions.open_packs.seal(txn?.overlay, *id);
+                    Ok(Outcome::Done)
+                }
+                OpenPackCommand::Close(study, id) => {
+                    open_packs::close(&mut txn?, &mut versions.open_packs, study, *id)
+                }
+            },
             Command::Delete { key, version } => {
                 deletion::delete(&mut txn?, versions, key, *version)
             }
@@ -408,6 +430,10 @@ impl Machine {
                 reencode::replace(&mut txn?, versions, cluster.durability(), replace)
             }
             Command::SetOldestKeyGeneration(number) => {
+                versions.open_packs.check_none(|pack| {
+                    let encryption = &pack.opening.template.encryption;
+                    encryption.generations().any(|used| used < *number)
+                })?;
                 key_rotation::set_oldest_generation(&mut txn?, *number)
             }
             Command::ActivateKeyGeneration(number) => {
@@ -507,7 +533,7 @@ impl Machine {
                 audit_batches::close_expired(txn)?;
                 feed::tick(txn)?;
                 released::remove_expired(txn.overlay, context.time)?;
-                purged_studies::tick(txn, &versions.staging)?;
+                purged_studies::tick(txn, &versions.open_packs)?;
                 object_lock::remove_expired(txn.overlay)?;
                 search_terms::remove_expired(txn.overlay, context.time)?;
                 Ok(deletion::purge_expired(txn, versions)?)
@@ -566,7 +592,13 @@ impl Machine {
                 provenance::begin_migration(txn, study)?;
                 Ok(tiering::backdate(txn, study, *acquired_at)?)
             }
-            GovernanceCommand::Identity(command) => identity::apply(txn, command),
+            GovernanceCommand::Identity(command) => {
+                if let IdentityChange::Reject(rejection) = &command.kind {
+                    let study = ObjectScope::for_study(&command.tenant, rejection.study.clone());
+                    versions.open_packs.check_none_in(&study)?;
+                }
+                identity::apply(txn, command)
+            }
             GovernanceCommand::Share(share) => shares::create(txn, share),
             GovernanceCommand::RevokeShare(study, id) => shares::revoke(txn, study, id),
             GovernanceCommand::Report(report) => backup::reports::apply(txn, report),
@@ -588,7 +620,7 @@ impl Machine {
                         policy: &policy,
                         audit: &mut self.audit,
                     };
-                    let prepared = decision.prepare(txn, &self.versions.staging, &step);
+                    let prepared = decision.prepare(txn, &self.versions.open_packs, &step);
                     let executed = prepared.and_then(|command| match command {
                         Some(command) => {
                             self.execute(overlay, decision.context(context, &step), &command)

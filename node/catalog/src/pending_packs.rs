@@ -71,10 +71,6 @@ fn read_content(
     read_message(view, &Table::PendingPackContent.key(&[&write_id.0]))
 }
 
-pub(crate) fn contains(view: &dyn View, write_id: WriteId) -> Result<bool, Error> {
-    Ok(view.get(&Table::PendingPack.key(&[&write_id.0]))?.is_some())
-}
-
 pub(crate) fn insert(
     overlay: &mut Overlay<'_>,
     packer: &NodeName,

@@ -21,7 +21,7 @@ use crate::{
     queue::Queue,
     tables::{Table, delete_prefix, scan_prefix, scope_prefix},
     txn::Txn,
-    versions::staging::Staging,
+    versions::open_pack_table::OpenPackTable,
 };
 
 /// How long the records remain. Without them, a node collects shards only while all members are up.
@@ -45,7 +45,7 @@ pub fn next_due(view: &dyn View) -> Result<Option<WallMillis>, Error> {
 }
 
 /// Compacts a bounded number of the studies that are due.
-pub(crate) fn tick(txn: &mut Txn<'_, '_>, staging: &Staging) -> Result<(), Error> {
+pub(crate) fn tick(txn: &mut Txn<'_, '_>, open_packs: &OpenPackTable) -> Result<(), Error> {
     let mut examined = 0;
     let queue = Queue::of(Table::CompactionQueue);
     let now = txn.context.time;
@@ -56,7 +56,7 @@ pub(crate) fn tick(txn: &mut Txn<'_, '_>, staging: &Staging) -> Result<(), Error
         queue.delete(txn.overlay, queue.scope_key(due_millis, &study))?;
         examined += 1;
         if objects::object_count(txn.overlay, &study)? == 0
-            && staging.check_none_staged(&study).is_ok()
+            && open_packs.check_none_in(&study).is_ok()
         {
             examined += compact(txn, &study)?;
         }

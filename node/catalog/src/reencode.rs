@@ -10,7 +10,9 @@
 //!   its shards.
 
 use pacsvault_model::{
-    catalog::{CommitRecord, CommittedVersion, Outcome, Rejection, Replace},
+    catalog::{
+        CommitRecord, CommittedVersion, Outcome, Rejection, Replace, structure::check_encoding,
+    },
     layout::survival::covers,
     pack::is_member,
 };
@@ -22,7 +24,7 @@ use crate::{
     durability_floor, erasure, keys,
     objects::{by_write_id, read_version_or_pack, resolve},
     txn::Txn,
-    validation::{already_committed, check_encoding, check_fences, check_write_window},
+    validation::{already_committed, check_fences, check_write_window},
     versions::Versions,
 };
 

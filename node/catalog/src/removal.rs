@@ -69,7 +69,7 @@ pub(crate) fn apply(
     removal: &Removal,
 ) -> Result<(), CommandError> {
     let Removal { study, mode, .. } = removal;
-    versions.staging.check_none_staged(study)?;
+    versions.open_packs.check_none_in(study)?;
     check(txn, study, *mode)?;
     let objects = visible_objects(txn.overlay, study)?;
     let uses_trash = matches!(mode, RemovalMode::Delete | RemovalMode::Expire);

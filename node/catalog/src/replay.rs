@@ -29,7 +29,7 @@ use crate::{
     retention, review,
     tables::{Table, scan_prefix},
     txn::Txn,
-    versions::staging::Staging,
+    versions::open_pack_table::OpenPackTable,
 };
 
 /// The start of the request ID of a replayed write.
@@ -134,7 +134,7 @@ impl Decision {
     pub fn prepare(
         &self,
         txn: &mut Txn<'_, '_>,
-        staging: &Staging,
+        open_packs: &OpenPackTable,
         step: &Step,
     ) -> Result<Option<Command>, CommandError> {
         if !self.replay {
@@ -169,7 +169,7 @@ impl Decision {
             }
             // Later items can refer to the version by its number.
             if step.version > 1 {
-                skip_versions(txn, staging, &commit.key, step.version - 1)?;
+                skip_versions(txn, open_packs, &commit.key, step.version - 1)?;
             }
         }
         if let Command::Pack(pack) = &mut command

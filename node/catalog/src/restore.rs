@@ -30,7 +30,7 @@ pub(crate) fn restore(
     versions: &mut Versions,
     scope: &ObjectScope,
 ) -> Result<(), CommandError> {
-    versions.staging.check_none_staged(scope)?;
+    versions.open_packs.check_none_in(scope)?;
     let entries = TrashEntry::batch(txn.overlay, scope)?;
     txn.record_versions(
         "restore",
@@ -52,7 +52,7 @@ pub(crate) fn revert_study(
     if study.study().is_none() {
         return Err(not_allowed(format!("{study} is not a study")).into());
     }
-    versions.staging.check_none_staged(study)?;
+    versions.open_packs.check_none_in(study)?;
     out_of_range_rejection(txn.overlay, time)?.map_or(Ok(()), Err)?;
     let mut restored = Vec::new();
     for change in history::differences(txn.overlay, study, &[], time)?.changes {
@@ -122,8 +122,10 @@ pub(crate) fn revert(
     key: &ObjectKey,
     restore_point: RestorePoint,
 ) -> Result<Vec<(ObjectKey, VersionNumber)>, CommandError> {
-    if versions.staging.contains(key) {
-        return Err(Rejection::CommitPending.into());
+    if key.is_instance() {
+        versions
+            .open_packs
+            .check_none_in(&ObjectScope::containing(key))?;
     }
     let name = keys::object_name(key);
     let object =

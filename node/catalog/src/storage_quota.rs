@@ -5,46 +5,47 @@
 //!
 //! - Only commands that add a version are checked, after retries and duplicates have been
 //!   recognized. A write that does not increase the usage is always accepted.
-//! - A staged commit reserves its size, and is not checked again, because it may have been
-//!   acknowledged.
+//! - An open pack reserves quota, and its members are not checked again. A write that needs the
+//!   reserved quota seals the packs of its tenant.
 //! - Only the writes that `is_exempt` lists can take the usage above the limit.
 //! - A disaster recovery is not limited, because its temporary policy has no tenant settings.
 
 use pacsvault_model::{
-    catalog::{CommitRecord, Rejection},
+    catalog::{CommitRecord, Error, Rejection, open_pack::RESERVED_BYTES},
     documents::{CORRECTION, is_disposable},
-    ids::Tenant,
+    ids::{ObjectScope, Tenant},
     origin::Principal,
     pack::PackMember,
     wire::v1,
 };
 
-use crate::{context::CommandError, tenant_usage, txn::Txn, versions::staging::Staging};
+use crate::{
+    context::CommandError, tenant_usage, txn::Txn, versions::open_pack_table::OpenPackTable,
+};
 
 /// The largest correction that is exempt. A correction only lists attributes, and without a bound
 /// its media type could be used to store any content.
 const EXEMPT_CORRECTION_BYTES_MAX: u64 = 1 << 20;
 
-/// Rejects a direct or staged commit that would exceed the limit. `current` is the current version
+/// Rejects a commit that would exceed the limit. `current` is the current version
 /// of its key.
 pub(crate) fn check_commit(
     txn: &Txn<'_, '_>,
-    staging: &Staging,
+    packs: &OpenPackTable,
     commit: &CommitRecord,
     current: Option<&v1::StoredVersion>,
 ) -> Result<(), CommandError> {
-    // The caller has already rejected a write whose key another write has staged.
-    if staging.contains(&commit.key) || is_exempt(txn, commit, current) {
+    if txn.context.member_unreachable.is_some() || is_exempt(txn, commit, current) {
         return Ok(());
     }
-    check(txn, staging, &commit.key.tenant, commit.size_bytes)
+    check(txn, packs, &commit.key.tenant, commit.size_bytes)
 }
 
 /// Rejects an S3 write that would exceed the limit after `purged_parts` have been purged. An upload
 /// whose parts were accepted can therefore always be completed.
 pub(crate) fn check_put(
     txn: &Txn<'_, '_>,
-    staging: &Staging,
+    packs: &OpenPackTable,
     commit: &CommitRecord,
     purged_parts: &[v1::StoredVersion],
 ) -> Result<(), CommandError> {
@@ -54,13 +55,13 @@ pub(crate) fn check_put(
         .filter(|part| is_disposable(&part.media_type))
         .map(|part| part.size_bytes)
         .fold(commit.size_bytes, u64::saturating_sub);
-    check(txn, staging, &commit.key.tenant, added_bytes)
+    check(txn, packs, &commit.key.tenant, added_bytes)
 }
 
 /// Rejects an imported pack unless all of its members fit.
 pub(crate) fn check_import(
     txn: &Txn<'_, '_>,
-    staging: &Staging,
+    packs: &OpenPackTable,
     pack: &CommitRecord,
     members: &[PackMember],
 ) -> Result<(), CommandError> {
@@ -68,7 +69,28 @@ pub(crate) fn check_import(
         .iter()
         .map(|member| member.size_bytes)
         .fold(0, u64::saturating_add);
-    check(txn, staging, &pack.key.tenant, added_bytes)
+    check(txn, packs, &pack.key.tenant, added_bytes)
+}
+
+/// Returns whether another pack can be opened within the limit.
+pub(crate) fn can_reserve(
+    txn: &Txn<'_, '_>,
+    packs: &OpenPackTable,
+    tenant: &Tenant,
+) -> Result<bool, Error> {
+    let Some(limit_bytes) = txn.settings(tenant.as_str()).hard_quota_bytes else {
+        return Ok(true);
+    };
+    let used_bytes = tenant_usage::totals(txn.overlay, tenant)?.stored_bytes;
+    Ok(reserved_bytes(packs, tenant) + RESERVED_BYTES <= limit_bytes.saturating_sub(used_bytes))
+}
+
+fn reserved_bytes(packs: &OpenPackTable, tenant: &Tenant) -> u64 {
+    let of_tenant = packs
+        .all()
+        .iter()
+        .filter(|(study, _)| study.tenant == *tenant);
+    of_tenant.map(|(_, pack)| pack.reserved_bytes).sum()
 }
 
 /// Returns whether a write maintains data that is already stored.
@@ -97,22 +119,20 @@ fn is_exempt(
 
 fn check(
     txn: &Txn<'_, '_>,
-    staging: &Staging,
+    packs: &OpenPackTable,
     tenant: &Tenant,
     added_bytes: u64,
 ) -> Result<(), CommandError> {
     let Some(limit_bytes) = txn.settings(tenant.as_str()).hard_quota_bytes else {
         return Ok(());
     };
-    let stored_bytes = tenant_usage::totals(txn.overlay, tenant)?.stored_bytes;
-    let used_bytes = staging
-        .all()
-        .iter()
-        .filter(|(key, _)| key.tenant == *tenant)
-        .map(|(_, staged)| staged.record.commit.size_bytes)
-        .fold(stored_bytes, u64::saturating_add);
-    if added_bytes <= limit_bytes.saturating_sub(used_bytes) {
+    let used_bytes = tenant_usage::totals(txn.overlay, tenant)?.stored_bytes;
+    let free_bytes = limit_bytes.saturating_sub(used_bytes);
+    if added_bytes <= free_bytes.saturating_sub(reserved_bytes(packs, tenant)) {
         return Ok(());
+    }
+    if added_bytes <= free_bytes {
+        return Ok(packs.check_none_in(&ObjectScope::for_tenant(tenant))?);
     }
     // The cause comes first, because a DIMSE Error Comment contains only the first few words.
     Err(Rejection::StorageQuotaExceeded(format!(

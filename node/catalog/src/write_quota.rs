@@ -14,10 +14,12 @@
 //! - Only accepted writes that create a version are counted. Retries and duplicates are free.
 //! - A write is rejected only if the quota was already used up, so an object that is larger than
 //!   the quota can still be stored.
+//! - A pack is opened only if the quota admits all open packs of its gateway. Their members are
+//!   counted, but never rejected.
 //! - One sender can use less than two sender quotas of a certificate's quota.
 
 use pacsvault_model::{
-    catalog::{CommitRecord, Rejection},
+    catalog::{CommitRecord, Rejection, open_pack::RESERVED_BYTES},
     ids::{ObjectScope, Tenant},
     origin::Principal,
     pack::PackMember,
@@ -29,6 +31,7 @@ use crate::{
     context::CommandError,
     tables::{Table, read_message, scope_prefix},
     txn::Txn,
+    versions::open_pack_table::OpenPackTable,
 };
 
 const DAY_MILLIS: u64 = 86_400_000;
@@ -80,6 +83,25 @@ pub(crate) fn admit_pack(
     let stripe_bytes: u64 = pack.stripes.iter().map(|stripe| stripe.stripe_bytes).sum();
     let bytes = last_bytes.max(stripe_bytes.saturating_sub(preceding_bytes));
     admit_bytes(txn, &pack.key.tenant, preceding_bytes, bytes)
+}
+
+/// Returns whether the quota admits another open pack.
+pub(crate) fn can_reserve(
+    txn: &Txn<'_, '_>,
+    packs: &OpenPackTable,
+    tenant: &Tenant,
+) -> Result<bool, CommandError> {
+    let principal = &txn.context.origin.principal;
+    let own = packs
+        .all()
+        .values()
+        .filter(|pack| pack.origin.principal == *principal);
+    let reserved_bytes: u64 = own.map(|pack| pack.reserved_bytes).sum();
+    match admit_bytes(txn, tenant, reserved_bytes + RESERVED_BYTES, 0) {
+        Ok(_) => Ok(true),
+        Err(CommandError::Rejected(_)) => Ok(false),
+        Err(fatal) => Err(fatal),
+    }
 }
 
 /// Admits a version of `bytes` that follows other versions of `preceding_bytes` in the same write.
@@ -162,7 +184,8 @@ fn add_usage(
     let overlap_ms = DAY_MILLIS - txn.context.time.0 % DAY_MILLIS;
     let carried_over_bytes =
         u128::from(usage.previous_bytes) * u128::from(overlap_ms) / u128::from(DAY_MILLIS);
-    if u128::from(usage.bytes) + carried_over_bytes >= u128::from(limit_bytes) {
+    let is_used_up = u128::from(usage.bytes) + carried_over_bytes >= u128::from(limit_bytes);
+    if is_used_up && !txn.context.is_acknowledged() {
         return Ok(None);
     }
     usage.bytes = usage.bytes.saturating_add(bytes);

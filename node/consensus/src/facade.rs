@@ -20,7 +20,7 @@ use std::{
 use bytes::Bytes;
 use openraft::{AsyncRuntime, Raft, ServerState};
 use pacsvault_model::{
-    catalog::{Outcome, View, erasure::ErasurePoint, staged::StagedCommits},
+    catalog::{Outcome, View, erasure::ErasurePoint, open_pack::OpenPacks},
     config::ClusterConfig,
     ids::{LogIndex, NodeId, NodeName, WallMillis},
     layout::Layout,
@@ -420,8 +420,8 @@ impl<R: AsyncRuntime> Replica for Consensus<R> {
         self.inner.state.view()
     }
 
-    fn staged(&self) -> StagedCommits {
-        self.inner.state.published().staged
+    fn open_packs(&self) -> OpenPacks {
+        self.inner.state.published().open_packs
     }
 
     fn catalog_time(&self) -> WallMillis {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use pacsvault_catalog::{Machine, Overlay};
 use pacsvault_model::{
-    catalog::{Error, Outcome, staged::StagedCommits},
+    catalog::{Error, Outcome, open_pack::OpenPacks},
     config::ClusterConfig,
     ids::{Digest, LogIndex, Term, WallMillis},
     layout::Layout,
@@ -78,8 +78,8 @@ impl Catalog {
         self.machine.config()
     }
 
-    pub(crate) fn staged(&self) -> StagedCommits {
-        self.machine.staged()
+    pub(crate) fn open_packs(&self) -> OpenPacks {
+        self.machine.open_packs()
     }
 
     pub(crate) fn time(&self) -> WallMillis {

@@ -14,7 +14,11 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use pacsvault_model::{
-    catalog::{Command, Outcome, View, erasure::ErasurePoint, staged::StagedCommits},
+    catalog::{
+        Command, Outcome, Rejection, View,
+        erasure::ErasurePoint,
+        open_pack::{OpenPack, OpenPackCommand, OpenPackId, OpenPacks},
+    },
     config::ClusterConfig,
     ids::{Digest, LogIndex, NodeId, NodeName, Term, WallMillis},
     layout::Layout,
@@ -25,7 +29,7 @@ use pacsvault_model::{
 use pacsvault_ports::{
     BoxFuture,
     kv::CheckpointFile,
-    peer::{Freshness, RequestError},
+    peer::{Class, Freshness, RequestError},
 };
 
 use crate::history::History;
@@ -214,9 +218,9 @@ pub trait Replica: Send + Sync + 'static {
     /// block, but are usually served from memory. Two reads may observe different log positions.
     fn view(&self) -> Arc<dyn View>;
 
-    /// Returns the locally applied staged commits. A confirmed commit appears in the view before it
-    /// is removed from this set.
-    fn staged(&self) -> StagedCommits;
+    /// Returns the locally applied open packs. The members of a pack appear in the view before it is
+    /// removed from this set.
+    fn open_packs(&self) -> OpenPacks;
 
     /// Returns the cluster time of the locally applied catalog.
     fn catalog_time(&self) -> WallMillis;
@@ -283,5 +287,95 @@ impl dyn Replica {
         commands: Vec<Command>,
     ) -> BoxFuture<'static, Result<Vec<Outcome>, RequestError>> {
         self.propose_local(Proposal::new(self.origin(), commands))
+    }
+
+    /// Waits until this replica shows every acknowledged member of the open packs that `is_needed`
+    /// selects, which it seals. The caller must have made a linearizable read.
+    ///
+    /// # Errors
+    ///
+    /// Fails with class `Retry` if there is no leader, or if the leader cannot recover a pack in time.
+    pub async fn seal_packs(
+        &self,
+        is_needed: impl Fn(&OpenPack) -> bool,
+    ) -> Result<(), RequestError> {
+        let packs = self.open_packs();
+        let needed = || packs.values().filter(|pack| is_needed(pack));
+        let unsealed = needed().filter(|pack| !pack.is_sealed);
+        let seals =
+            Vec::from_iter(unsealed.map(|pack| OpenPackCommand::Seal(pack.opening.id).into()));
+        if !seals.is_empty() {
+            let retryable = |error| RequestError {
+                class: Class::Retry,
+                ..error
+            };
+            self.propose_own(seals).await.map_err(retryable)?;
+        }
+        let ids = Vec::from_iter(needed().map(|pack| pack.opening.id));
+        self.wait_until_closed(&ids).await
+    }
+
+    /// Passes `proposal` to `submit`. Commands that are rejected because of open packs are submitted again
+    /// after those packs have been closed.
+    ///
+    /// # Errors
+    ///
+    /// See [`Replica::propose`].
+    pub async fn submit_after_packs(
+        &self,
+        proposal: Proposal,
+        submit: impl Fn(Proposal) -> BoxFuture<'static, Result<Vec<Outcome>, RequestError>>,
+    ) -> Result<Vec<Outcome>, RequestError> {
+        /// Another pack can be opened before a command is submitted again.
+        const RETRIES_MAX: usize = 3;
+        let mut outcomes = submit(proposal.clone()).await?;
+        for _ in 0..RETRIES_MAX {
+            let mut ids = Vec::new();
+            let mut positions = Vec::new();
+            for (position, outcome) in outcomes.iter().enumerate() {
+                if let Outcome::Rejected(Rejection::CommitPending(packs)) = outcome {
+                    ids.extend(packs);
+                    positions.push(position);
+                }
+            }
+            if ids.is_empty()
+                || self.wait(Freshness::Linearizable).await.is_err()
+                || self.wait_until_closed(&ids).await.is_err()
+            {
+                break;
+            }
+            let commands = positions
+                .iter()
+                .map(|position| proposal.commands[*position].clone());
+            let retry = Proposal {
+                commands: commands.collect(),
+                ..proposal.clone()
+            };
+            match submit(retry).await {
+                Ok(retried) => {
+                    for (position, outcome) in positions.into_iter().zip(retried) {
+                        outcomes[position] = outcome;
+                    }
+                }
+                Err(error) if error.class == Class::Unknown => return Err(error),
+                Err(_) => break,
+            }
+        }
+        Ok(outcomes)
+    }
+
+    async fn wait_until_closed(&self, ids: &[OpenPackId]) -> Result<(), RequestError> {
+        let mut applied = self.wait(Freshness::AtLeast(LogIndex(0))).await?;
+        while self
+            .open_packs()
+            .values()
+            .any(|pack| ids.contains(&pack.opening.id))
+        {
+            pacsvault_model::sometimes!("recovery: open pack: request waited");
+            applied = self
+                .wait(Freshness::AtLeast(LogIndex(applied.0 + 1)))
+                .await?;
+        }
+        Ok(())
     }
 }

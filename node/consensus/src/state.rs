@@ -42,7 +42,7 @@ use pacsvault_model::{
     catalog::{
         Outcome, View, ViewError,
         erasure::ErasurePoint,
-        staged::StagedCommits,
+        open_pack::OpenPacks,
         view::{Row, Rows},
     },
     config::ClusterConfig,
@@ -107,7 +107,7 @@ pub(crate) struct PublishedState {
     pub(crate) layout: Option<Arc<Layout>>,
     pub(crate) policy: Arc<Policy>,
     pub(crate) config: Arc<ClusterConfig>,
-    pub(crate) staged: StagedCommits,
+    pub(crate) open_packs: OpenPacks,
     pub(crate) time: WallMillis,
     /// The index of the last applied entry that contained commands. `digest` is the digest at this
     /// index.
@@ -267,7 +267,7 @@ impl AppliedState {
             layout: self.catalog.layout(),
             policy: self.catalog.policy(),
             config: self.catalog.config(),
-            staged: self.catalog.staged(),
+            open_packs: self.catalog.open_packs(),
             time: self.catalog.time(),
             digest_index,
             fatal: None,

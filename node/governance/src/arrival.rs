@@ -1,8 +1,9 @@
 //! The handlers with which a gateway decides how to store an instance, and whether to confirm it.
 
+use pacsvault_catalog::open_packs;
 use pacsvault_model::{
     catalog::command::Attribute,
-    ids::{ObjectKey, ObjectScope},
+    ids::{LogIndex, ObjectKey, ObjectScope},
     limits::LIST_ROWS_MAX,
     wire::{InvalidField, copy_bytes, parse_text, v1},
 };
@@ -30,12 +31,11 @@ pub async fn describe(
         .instance()
         .cloned()
         .ok_or_else(|| InvalidField::new("key", "must identify an instance"))?;
-    let staged = context
+    let applied = context
         .node
         .replica()?
-        .staged()
-        .get(&key)
-        .map(|staged| staged.record.commit.content_id);
+        .wait(Freshness::AtLeast(LogIndex(0)))
+        .await?;
     let keyring = context.node.parts.keys.for_read().ok();
     let patient = keyring
         .as_ref()
@@ -55,10 +55,11 @@ pub async fn describe(
             };
             arrival::study_issuer(registry, study.study()?, stored.as_ref(), &patient).ok()?
         });
+        let is_unused = stored.is_none() && open_packs::is_unused(view, &key)?;
         Ok(v1::Arrival {
+            unused_index: if is_unused { applied.0 } else { 0 },
             stored_content_id: stored
                 .map(|stored| stored.commit.content_id)
-                .or(staged)
                 .map(|id| copy_bytes(&id.0))
                 .unwrap_or_default(),
             study_issuer,

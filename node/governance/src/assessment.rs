@@ -182,7 +182,7 @@ pub async fn assess(node: &LocalNode, studies: Vec<ObjectScope>) -> Result<bool,
 /// Assesses the changed studies of `tenant`, unless their number has reached [`BACKLOG_MAX`].
 /// Returns `false` if any study may still be unassessed.
 pub async fn catch_up(node: &LocalNode, tenant: &Tenant) -> Result<bool, Error> {
-    node.wait_for_acknowledged_writes().await?;
+    node.wait_for_commits().await?;
     // An assessment can make studies due whose conflicts depend on its result. Assessing those
     // makes no further studies due.
     for _round in 0..2 {

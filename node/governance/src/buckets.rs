@@ -22,7 +22,7 @@ pub async fn list_buckets(
     request: v1::ListBucketsRequest,
 ) -> Result<Authorized<v1::ListBucketsResponse>, Error> {
     if request.linearizable {
-        context.node.wait_for_acknowledged_writes().await?;
+        context.node.wait_for_commits().await?;
     }
     let tenant = parse_optional_text::<Tenant>("tenant", &request.tenant)?;
     if let (Some(tenant), Some(bucket)) = (&tenant, parse_optional_text("bucket", &request.bucket)?)
@@ -36,7 +36,7 @@ pub async fn list_buckets(
         let permit = context.require(permission, Some(&scope)).await?;
         let mut bucket_record = buckets::find(context.node.view()?.as_ref(), &scope)?;
         if bucket_record.is_none() && !request.linearizable {
-            context.node.wait_for_acknowledged_writes().await?;
+            context.node.wait_for_commits().await?;
             bucket_record = buckets::find(context.node.view()?.as_ref(), &scope)?;
         }
         let response = v1::ListBucketsResponse {
@@ -188,7 +188,7 @@ async fn authorize_listing(
     permission: Permission,
     scope: &ObjectScope,
 ) -> Result<Permit, Error> {
-    context.node.wait_for_acknowledged_writes().await?;
+    context.node.wait_for_commits().await?;
     let permit = context.require(permission, Some(scope)).await?;
     if buckets::find(context.node.view()?.as_ref(), scope)?.is_none() {
         return Err(rejection_to_error(&Rejection::NotFound(format!("bucket {scope}"))).into());

@@ -24,7 +24,7 @@ pub async fn read_feed(
     let start: FeedStart = parse_text("cursor", &request.cursor)?;
     let limit = request.limit as usize;
     // The cursor may come from a node whose replica is ahead of this one.
-    context.node.wait_for_acknowledged_writes().await?;
+    context.node.wait_for_commits().await?;
     context
         .record(context.describe_access(permission.action, [scope]))
         .await?;

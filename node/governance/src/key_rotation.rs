@@ -51,8 +51,8 @@ pub async fn get_key_usage(
     request: v1::GetKeyUsageRequest,
 ) -> Result<Authorized<v1::GetKeyUsageResponse>, Error> {
     let node = context.node;
-    // A retirement must also see the keys of staged writes.
-    node.wait_for_acknowledged_writes().await?;
+    // A retirement must also see the keys of open packs.
+    node.wait_for_acknowledged_writes(None).await?;
     let usage = node.scan(|view| {
         Ok(v1::GetKeyUsageResponse {
             versions: key_usage(view)?.into_iter().collect(),

@@ -12,7 +12,7 @@ use pacsvault_consensus::Replica;
 use pacsvault_keys::Keys;
 use pacsvault_model::{
     catalog::{Command, View},
-    ids::{Digest, LogIndex, NodeName, WallMillis},
+    ids::{Digest, NodeName, ObjectScope, WallMillis},
     layout::Layout,
     origin::{Origin, Principal},
     policy::{Person, Policy},
@@ -231,23 +231,23 @@ impl LocalNode {
                 && self.active_isolation().is_some_and(Isolation::is_serving)
     }
 
-    /// Waits until every acknowledged write is visible in the replica.
-    pub async fn wait_for_acknowledged_writes(&self) -> Result<(), Error> {
-        let replica = self.replica()?;
-        let read_index = replica.wait(Freshness::Linearizable).await?;
-        let mut applied = read_index;
-        // A staged write may already have been acknowledged to its client, so wait until it is
-        // resolved.
-        while replica
-            .staged()
-            .values()
-            .any(|staged| staged.record.index <= read_index)
-        {
-            applied = replica
-                .wait(Freshness::AtLeast(LogIndex(applied.0 + 1)))
-                .await?;
-        }
+    /// Waits until every committed write is visible in the replica.
+    pub async fn wait_for_commits(&self) -> Result<(), Error> {
+        self.replica()?.wait(Freshness::Linearizable).await?;
         Ok(())
+    }
+
+    /// Like [`Self::wait_for_commits`], but also for the acknowledged members of the open packs in `scope`,
+    /// or in the cluster. This interrupts their writers, so routine reads must not call it.
+    pub async fn wait_for_acknowledged_writes(
+        &self,
+        scope: Option<&ObjectScope>,
+    ) -> Result<(), Error> {
+        self.wait_for_commits().await?;
+        let replica = self.replica()?;
+        Ok(replica
+            .seal_packs(|pack| scope.is_none_or(|scope| pack.is_in(scope)))
+            .await?)
     }
 
     /// Runs a long catalog read on a blocking thread, so that it does not stall network I/O.

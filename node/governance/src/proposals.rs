@@ -183,13 +183,8 @@ async fn authorize_and_submit(
         ..error
     };
     let replica = context.node.replica()?;
-    let mut outcomes = replica.propose_local(proposal.clone()).await;
-    let is_pending = |outcome: &Outcome| *outcome == Outcome::Rejected(Rejection::CommitPending);
-    if matches!(&outcomes, Ok(outcomes) if outcomes.iter().all(is_pending)) {
-        // A staged commit blocks its key only until it is resolved.
-        Box::pin(context.node.wait_for_acknowledged_writes()).await?;
-        outcomes = replica.propose_local(proposal).await;
-    }
+    let outcomes = replica.submit_after_packs(proposal, |proposal| replica.propose_local(proposal));
+    let outcomes = Box::pin(outcomes).await;
     Ok(Reply::Propose(outcomes.map_err(add_context)?))
 }
 

@@ -44,7 +44,10 @@ pub async fn export_changes(
     let tenant_scope = ObjectScope::for_tenant(&tenant);
     let permission = Method::ExportChanges.permission();
     let permit = context.require(permission, Some(&tenant_scope)).await?;
-    context.node.wait_for_acknowledged_writes().await?;
+    context
+        .node
+        .wait_for_acknowledged_writes(Some(&tenant_scope))
+        .await?;
     context
         .record(context.describe_access(permission.action, [tenant_scope]))
         .await?;

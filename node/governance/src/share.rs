@@ -208,8 +208,7 @@ async fn patient_to_share(context: &RequestContext<'_>, share: &Share) -> Result
         .cloned()
         .ok_or_else(|| InvalidField::new("scope", "must identify a study"))?;
     let keyring = node.parts.keys.for_read()?;
-    // The result of this listing is not needed. The call waits for the study's staged writes, which
-    // may already have been acknowledged.
+    // The result of this listing is not needed. The call waits for the study's open pack.
     let tenant = study_scope.tenant.clone();
     let scope = ListScope::Study(study);
     let freshness = Freshness::Linearizable;

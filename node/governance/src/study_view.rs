@@ -46,7 +46,11 @@ pub async fn compute(
         .cloned()
         .ok_or_else(|| InvalidField::new("scope", "must identify a study"))?;
     let as_of = request.as_of_millis.map(WallMillis);
-    wait_for_writes(node, &scope, as_of.map_or(freshness, Freshness::AsOf)).await?;
+    match as_of.map_or(freshness, Freshness::AsOf) {
+        // A listing would seal the pack of a study that is viewed while it arrives.
+        Freshness::Linearizable => node.confirm_with_leader().await?,
+        freshness => wait_for_writes(node, &scope, freshness).await?,
+    }
     review::identify_patients(context, [scope.clone()].into_iter()).await?;
     review::check_not_withheld(context, &scope)?;
     let finds_disputes = request.find_disputes;
@@ -57,7 +61,10 @@ pub async fn compute(
     }
     let presented_as =
         GroupAttributes::from_iter(request.presented_as.iter().cloned().map(Into::into));
-    let mut covered_index = resolved_index(node, &scope).await?;
+    let mut covered_index = node
+        .replica()?
+        .wait(Freshness::AtLeast(LogIndex(0)))
+        .await?;
     // The view omits the trash, from which a version can return with its original index.
     if trash::has_versions(node.view()?.as_ref(), &scope)? {
         covered_index = LogIndex(0);
@@ -97,8 +104,8 @@ pub async fn compute(
     Ok((view.await?, covered_index))
 }
 
-/// Waits until the replica meets `freshness` and the staged writes of `study` have been resolved. A
-/// listing does both, and also validates a point in time.
+/// Waits until the replica meets `freshness` for a listing of `study`, which also validates a point in
+/// time.
 pub async fn wait_for_writes(
     node: &LocalNode,
     study: &ObjectScope,
@@ -123,16 +130,4 @@ pub fn response(view: &StudyView, covered_index: LogIndex) -> v1::StudyView {
         covered_index: covered_index.0,
         ..view.into()
     }
-}
-
-/// Returns the log index up to which every write to `study` is visible in the replica or aborted.
-async fn resolved_index(node: &LocalNode, study: &ObjectScope) -> Result<LogIndex, Error> {
-    let replica = node.replica()?;
-    let applied = replica.wait(Freshness::AtLeast(LogIndex(0))).await?;
-    Ok(replica
-        .staged()
-        .iter()
-        .filter(|(key, _)| ObjectScope::containing(key) == *study)
-        .map(|(_, staged)| LogIndex(staged.record.index.0.saturating_sub(1)))
-        .fold(applied, LogIndex::min))
 }

@@ -66,7 +66,7 @@ pub struct ObjectVolume(Arc<Shared>);
 
 struct Shared {
     id: VolumeId,
-    /// Only staged commits use epochs, and packs are never staged, so one value per run is enough.
+    /// Only open packs use epochs, and they are always on disks, so one value per run is enough.
     epoch: u64,
     key: ObjectStoreKey,
     options: Options,

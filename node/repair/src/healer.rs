@@ -21,7 +21,7 @@ use crate::{
     heartbeat::{HeartbeatSender, VolumeStatusSource},
     leadership::Leadership,
     lease::LeaseManager,
-    pending_commits::CommitResolver,
+    pack_recovery::PackRecovery,
     scheduler::Scheduler,
     worker::Worker,
 };
@@ -51,7 +51,7 @@ pub struct Healer {
     heartbeats: Arc<HeartbeatSender>,
     failure_detector: Arc<FailureDetector>,
     scheduler: Arc<Scheduler>,
-    commit_resolver: CommitResolver,
+    pack_recovery: PackRecovery,
     leases: Arc<LeaseManager>,
     health: HealthReporter,
     forecaster: Forecaster,
@@ -113,7 +113,7 @@ impl Healer {
             leadership.clone(),
             leases.clone(),
         ));
-        let commit_resolver = CommitResolver::new(env.clone(), peer.clone(), replica.clone());
+        let pack_recovery = PackRecovery::new(env.clone(), peer.clone(), replica.clone());
         let capacity = Arc::new(CapacityMonitor::new(
             env.clone(),
             peer.clone(),
@@ -134,7 +134,7 @@ impl Healer {
             heartbeats,
             failure_detector,
             scheduler,
-            commit_resolver,
+            pack_recovery,
             leases,
             health,
             forecaster,
@@ -147,7 +147,7 @@ impl Healer {
         futures::join!(
             task::service("heartbeats", self.heartbeats.clone().run()),
             task::service("failure detection", self.failure_detector.run()),
-            task::service("staged commits", self.commit_resolver.run()),
+            task::service("pack recovery", self.pack_recovery.run()),
             task::service("repair", self.scheduler.clone().run()),
             task::service("capacity", self.capacity.run()),
         );

@@ -7,7 +7,7 @@
 //! - `scheduler` runs on the leader. It surveys the catalog ([`pass`]), lets [`pacsvault_planner`]
 //!   choose the most urgent work, and assigns tasks ([`task_queue`]).
 //! - [`worker`] executes tasks at the rate that the [`governor`] allows.
-//! - `pending_commits` resolves staged commits that their coordinators have abandoned.
+//! - `pack_recovery` commits the members of open packs that are sealed or abandoned.
 //! - [`lease`] decides whether a node may be stopped.
 //! - [`capacity`] reports the usable space and records its history.
 //! - [`health`] and [`forecast`] serve health reports, what-if analyses and drain plans.
@@ -40,8 +40,8 @@ mod heartbeat;
 mod leadership;
 pub mod lease;
 pub mod maintenance;
+mod pack_recovery;
 pub mod pass;
-mod pending_commits;
 mod remaining_quorum;
 mod scheduler;
 pub mod task_queue;

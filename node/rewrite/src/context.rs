@@ -32,7 +32,7 @@ pub trait Host: Send + Sync + 'static {
     fn catalog_time(&self) -> WallMillis;
     /// Waits until the local replica has applied every committed log entry.
     fn catch_up(&self) -> BoxFuture<'_, Result<(), RequestError>>;
-    /// Like [`Host::catch_up`], but also waits until staged writes are visible.
+    /// Like [`Host::catch_up`], but also seals the open packs and waits for their members.
     fn wait_for_acknowledged_writes(&self) -> BoxFuture<'_, Result<(), RequestError>>;
     /// Proposes commands that only the leader may create, and ignores their rejections.
     fn propose_as_leader(&self, commands: Vec<Command>) -> BoxFuture<'_, Result<(), RequestError>>;

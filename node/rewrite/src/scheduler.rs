@@ -122,7 +122,11 @@ impl Scheduler {
         cutoff: Option<WallMillis>,
     ) -> Result<v1::RequestPackingResponse, RequestError> {
         let is_first_call = cutoff.is_none();
-        self.parts.host.wait_for_acknowledged_writes().await?;
+        if is_first_call {
+            self.parts.host.wait_for_acknowledged_writes().await?;
+        } else {
+            self.parts.host.catch_up().await?;
+        }
         // The queue rounds arrival times up in the same way.
         let current_time = WallMillis(self.parts.host.catalog_time().0.next_multiple_of(1_000));
         let cutoff = cutoff.unwrap_or(current_time);

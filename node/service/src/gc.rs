@@ -35,7 +35,7 @@
 //!
 //! 1. The timestamp of the write ID is before that bound. No later commit of the write can then be
 //!    accepted, regardless of any node's clock.
-//! 2. The write is neither committed nor staged.
+//! 2. The write is not committed, and does not belong to an open pack.
 //!
 //! Orphans are also kept while any member is not up. All reachable nodes may have been rolled back,
 //! in which case the second condition was checked against an outdated catalog, and only the
@@ -72,7 +72,7 @@ use std::{
 use metrics::counter;
 use pacsvault_catalog::{deduplicated_since, is_deduplicated, objects, packs, repair, review};
 use pacsvault_model::{
-    catalog::{CommittedVersion, Error, StripeRecord, View},
+    catalog::{CommittedVersion, Error, StripeRecord, View, open_pack::OpenPackId},
     health::{Cause, RedundancyMargin, Task, persisted_shards},
     ids::{LogIndex, VolumeId, WallMillis, WriteId},
     layout::{Layout, NodeState, VolumeState, survival::survives},
@@ -533,23 +533,20 @@ impl GarbageCollector {
         // time that is at least this late.
         let catalog_time = replica.catalog_time();
         let view = replica.view();
-        // Read the staged commits before the records, so that a commit that is confirmed in between
+        // Read the open packs before the records, so that a member that is committed in between
         // appears in at least one of the two. `view` is not a snapshot: it reads the records only
         // when the page is classified.
-        let staged: BTreeSet<WriteId> = replica
-            .staged()
-            .values()
-            .map(|staged| staged.record.commit.write_id)
-            .collect();
+        let open_packs =
+            BTreeSet::from_iter(replica.open_packs().values().map(|pack| pack.opening.id));
         let classify = move || {
-            let unstaged: Vec<ShardId> = page
+            let collectable: Vec<ShardId> = page
                 .iter()
                 .copied()
-                .filter(|shard| !staged.contains(&shard.write_id))
+                .filter(|shard| !open_packs.contains(&OpenPackId::containing(shard.write_id)))
                 .collect();
             let classified = classify_page(
                 view.as_ref(),
-                &unstaged,
+                &collectable,
                 source,
                 volume_id,
                 &LinearizableRead {

@@ -2,22 +2,18 @@
 //!
 //! # Invariants
 //!
-//! - A query waits until the replica has the requested freshness and the staged commits that affect
-//!   its result are resolved, because a staged commit may already have been acknowledged. The
-//!   exception is a search that accepts stale results while there is no leader.
-//! - A lookup reports an object as absent only after a linearizable read.
+//! - A query waits until the replica has the requested freshness.
+//! - A lookup reports an object as absent only after a linearizable read, and after the open packs
+//!   that may contain it have been closed. A linearizable listing of one study also waits for its pack.
 //! - Neither rule applies to [`Freshness::Local`], with which an isolated node serves stale reads.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, OnceLock},
-};
+use std::sync::{Arc, OnceLock};
 
 use pacsvault_catalog::{history, key_rotation, rejections, studies};
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
-    catalog::{self, Command, Outcome, Rejection, View},
-    ids::{LogIndex, NodeName, ObjectKey, Uid},
+    catalog::{self, Outcome, View},
+    ids::{LogIndex, NodeName, ObjectScope},
     wire::{Proposal, v1::RejectionReason},
 };
 use pacsvault_ports::{
@@ -75,9 +71,7 @@ impl CatalogService {
 
     pub(crate) async fn lookup(&self, lookup: Lookup) -> Result<Reply, RequestError> {
         let replica = self.replica.require()?;
-        let is_relevant = |key: &ObjectKey| *key == lookup.key;
-        let mut applied =
-            wait_for_staged_commits(replica.as_ref(), lookup.freshness, is_relevant).await?;
+        let mut applied = wait_for_freshness(replica.as_ref(), lookup.freshness).await?;
         let read_version = || {
             history::lookup(
                 replica.view().as_ref(),
@@ -91,9 +85,7 @@ impl CatalogService {
         if version.is_none() && matches!(lookup.freshness, Freshness::AtLeast(_)) {
             // A lagging replica could miss a write that was already acknowledged, so a miss is
             // confirmed with a linearizable read.
-            applied =
-                wait_for_staged_commits(replica.as_ref(), Freshness::Linearizable, is_relevant)
-                    .await?;
+            applied = wait_for_freshness(replica.as_ref(), Freshness::Linearizable).await?;
             version = read_version()?;
             if version.is_some() {
                 pacsvault_model::sometimes!(
@@ -103,6 +95,15 @@ impl CatalogService {
                 pacsvault_model::sometimes!("recovery: lookup miss confirmed by the leader");
             }
         }
+        let is_current = matches!(
+            lookup.freshness,
+            Freshness::AtLeast(_) | Freshness::Linearizable
+        );
+        if version.is_none() && is_current && lookup.key.is_instance() {
+            let study = ObjectScope::containing(&lookup.key);
+            replica.seal_packs(|pack| pack.is_in(&study)).await?;
+            version = read_version()?;
+        }
         Ok(Reply::Lookup(LookupResult {
             committed: version.map(Box::new),
             applied,
@@ -111,15 +112,13 @@ impl CatalogService {
 
     pub(crate) async fn list(&self, list: List) -> Result<Reply, RequestError> {
         let replica = self.replica.require()?;
-        let in_scope = |key: &ObjectKey| match &list.scope {
-            ListScope::Study(study) | ListScope::Series(study, _) => key.study() == Some(study),
-            ListScope::Buckets | ListScope::Bucket { .. } => key.study().is_none(),
-            ListScope::Everything | ListScope::Studies => true,
-        };
-        wait_for_staged_commits(replica.as_ref(), list.freshness, |key| {
-            key.tenant == list.tenant && in_scope(key)
-        })
-        .await?;
+        wait_for_freshness(replica.as_ref(), list.freshness).await?;
+        if let ListScope::Study(study) | ListScope::Series(study, _) = &list.scope
+            && list.freshness == Freshness::Linearizable
+        {
+            let study = ObjectScope::for_study(&list.tenant, study.clone());
+            replica.seal_packs(|pack| pack.is_in(&study)).await?;
+        }
         let page = self.scan(move |view| {
             history::list(
                 view,
@@ -136,33 +135,28 @@ impl CatalogService {
     pub(crate) async fn locate(&self, locate: Locate) -> Result<Reply, RequestError> {
         let replica = self.replica.require()?;
         let locate = Arc::new(locate);
-        let requested_uids: BTreeSet<&Uid> = locate.instances.iter().collect();
-        let mut freshness = locate.freshness;
-        if freshness.as_of().is_some() {
+        if locate.freshness.as_of().is_some() {
             return Err(RequestError::new(
                 Class::Reject,
                 ErrorCode::InvalidArgument,
                 "cannot locate instances at a past point in time; use a list request instead",
             ));
         }
-        loop {
-            wait_for_staged_commits(replica.as_ref(), freshness, |key| {
-                key.instance()
-                    .is_some_and(|uid| requested_uids.contains(uid))
-            })
-            .await?;
+        let read = || {
             let locate = locate.clone();
-            let (result, all_found) = self
-                .scan(move |view| locate_instances(view, &locate))
-                .await?;
-            studies::check_uid_reuse(result.processed_count, result.versions.len())
-                .map_err(|text| RequestError::new(Class::Reject, ErrorCode::Rejected, text))?;
-            // As in a lookup, a miss is reported only after a linearizable read.
-            if all_found || matches!(freshness, Freshness::Linearizable | Freshness::Local) {
-                return Ok(Reply::Locate(Box::new(result)));
-            }
-            freshness = Freshness::Linearizable;
+            self.scan(move |view| locate_instances(view, &locate))
+        };
+        wait_for_freshness(replica.as_ref(), locate.freshness).await?;
+        let (mut result, all_found) = read().await?;
+        if !all_found && locate.freshness != Freshness::Local {
+            wait_for_freshness(replica.as_ref(), Freshness::Linearizable).await?;
+            let tenant = ObjectScope::for_tenant(&locate.tenant);
+            replica.seal_packs(|pack| pack.is_in(&tenant)).await?;
+            (result, _) = read().await?;
         }
+        studies::check_uid_reuse(result.processed_count, result.versions.len())
+            .map_err(|text| RequestError::new(Class::Reject, ErrorCode::Rejected, text))?;
+        Ok(Reply::Locate(Box::new(result)))
     }
 
     pub(crate) async fn find(&self, find: Find) -> Result<Reply, RequestError> {
@@ -180,17 +174,7 @@ impl CatalogService {
         };
         let replica = self.replica.require()?;
         let search = self.search.get().ok_or_else(search_unavailable)?;
-        // Staged commits cannot be resolved without a leader. A search that accepts stale results
-        // does not wait for them in that case, so that a partitioned site can still find all other
-        // studies.
-        let wait_for_staged = !matches!(find.freshness, Freshness::AtLeast(_))
-            || replica.status().leaderless_for.is_none();
-        let applied = wait_for_staged_commits(replica.as_ref(), find.freshness, |key| {
-            wait_for_staged && key.tenant == find.tenant
-        })
-        .await?;
-        // A staged commit becomes visible only with a later log entry, so the search index must
-        // reach `applied` and not just the requested index.
+        let applied = wait_for_freshness(replica.as_ref(), find.freshness).await?;
         let min_index = if find.freshness == Freshness::AtLeast(LogIndex(0)) {
             LogIndex(0)
         } else {
@@ -210,9 +194,7 @@ impl CatalogService {
         Ok(Reply::Outdated(Box::new(page.await?)))
     }
 
-    /// Submits a proposal. A proposal that another node has forwarded is not forwarded again. If a
-    /// staged commit for the same key blocks the proposal, waits until that commit is resolved and
-    /// retries once.
+    /// Submits a proposal. A proposal that another node has forwarded is not forwarded again.
     pub(crate) async fn propose(
         &self,
         caller: &Principal,
@@ -235,21 +217,7 @@ impl CatalogService {
                 replica.propose_local(proposal)
             }
         };
-        let outcomes = submit(proposal.clone()).await?;
-        let is_blocked_by_staged = outcomes
-            .iter()
-            .all(|outcome| matches!(outcome, Outcome::Rejected(Rejection::CommitPending)));
-        let key = match proposal.iter().next() {
-            Some(Command::Commit(commit)) if is_blocked_by_staged => &commit.key,
-            Some(Command::Put(put)) if is_blocked_by_staged => &put.commit.key,
-            Some(Command::Delete { key, .. }) if is_blocked_by_staged => key,
-            _ => return Ok(outcomes),
-        };
-        wait_for_staged_commits(replica.as_ref(), Freshness::Linearizable, |staged_key| {
-            staged_key == key
-        })
-        .await?;
-        submit(proposal).await
+        replica.submit_after_packs(proposal, submit).await
     }
 
     async fn scan<T: Send + 'static>(
@@ -327,34 +295,6 @@ async fn wait_for_freshness(
     let out_of_range = history::out_of_range_rejection(replica.view().as_ref(), time)
         .map_err(|error| catalog_read_error(&error))?;
     out_of_range.map_or(Ok(applied), |rejection| Err(rejection_to_error(&rejection)))
-}
-
-/// Waits like [`wait_for_freshness`], and then until the staged commits for relevant keys are
-/// resolved, because they may already have been acknowledged to their clients. Only commits up to
-/// the log index that `freshness` requires are considered.
-pub(crate) async fn wait_for_staged_commits(
-    replica: &dyn Replica,
-    freshness: Freshness,
-    is_relevant: impl Fn(&ObjectKey) -> bool,
-) -> Result<LogIndex, RequestError> {
-    let mut applied = wait_for_freshness(replica, freshness).await?;
-    let staged_limit = match freshness {
-        Freshness::AtLeast(index) => index,
-        Freshness::Local => LogIndex(0),
-        Freshness::Linearizable | Freshness::AsOf(_) => applied,
-    };
-    while replica
-        .staged()
-        .iter()
-        .any(|(key, staged)| staged.record.index <= staged_limit && is_relevant(key))
-    {
-        pacsvault_model::sometimes!("recovery: read waited for a staged commit");
-        applied = replica
-            .wait(Freshness::AtLeast(LogIndex(applied.0 + 1)))
-            .await?;
-    }
-    // The returned index must include the entry that resolved the last staged commit.
-    replica.wait(Freshness::AtLeast(applied)).await
 }
 
 /// Fails immediately if this node has had no leader for at least `LEADERLESS_THRESHOLD_S` seconds,

@@ -17,8 +17,6 @@ use pacsvault_ports::{
 use pacsvault_repair::Healer;
 use pacsvault_rewrite::Host;
 
-use crate::queries::wait_for_staged_commits;
-
 /// Rewrites pause when a profile has less than this share of its space left, which is before nodes
 /// reclaim young shards.
 const LOW_SPACE_PERCENT: u64 = 15;
@@ -59,9 +57,8 @@ impl Host for RewriteHost {
 
     fn wait_for_acknowledged_writes(&self) -> BoxFuture<'_, Result<(), RequestError>> {
         Box::pin(async move {
-            wait_for_staged_commits(self.replica.as_ref(), Freshness::Linearizable, |_| true)
-                .await
-                .map(drop)
+            self.catch_up().await?;
+            self.replica.seal_packs(|_| true).await
         })
     }
 

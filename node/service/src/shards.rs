@@ -147,14 +147,21 @@ impl ShardService {
         let volume = self.volume(volume_id)?;
         let mut results = Vec::with_capacity(shards.len());
         let tracker = self.volumes.stale_tracker(volume_id).unwrap_or_default();
+        let mut has_new_epoch = false;
         for shard in shards {
             if tracker.is_condemned(shard) {
                 results.push(ShardVerification::Missing(volume.epoch()));
                 continue;
             }
-            let result = verify_shard(volume.as_ref(), shard)
-                .await
-                .map_err(RequestError::from)?;
+            // Recovery asks for every possible member of an open pack, and one new epoch covers them all.
+            let result = if has_new_epoch && !volume.contains(shard) {
+                ShardVerification::Missing(volume.epoch())
+            } else {
+                verify_shard(volume.as_ref(), shard)
+                    .await
+                    .map_err(RequestError::from)?
+            };
+            has_new_epoch |= matches!(result, ShardVerification::Missing(_));
             if !matches!(result, ShardVerification::Valid(_)) {
                 self.mark_suspect(volume_id, shard);
             }

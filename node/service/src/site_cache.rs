@@ -11,7 +11,7 @@ use pacsvault_ports::{
 };
 use pacsvault_site::cache::{CacheConfig, Catalog, Host, SiteCache, cluster_status, forward_warm};
 
-use crate::{queries::wait_for_staged_commits, slots::ReplicaSlot};
+use crate::slots::ReplicaSlot;
 
 pub(crate) struct CacheService {
     host: Host,
@@ -109,7 +109,7 @@ impl Catalog for ReplicaSlot {
     fn catch_up(&self) -> BoxFuture<'_, Result<(), RequestError>> {
         Box::pin(async move {
             let replica = self.require()?;
-            wait_for_staged_commits(replica.as_ref(), Freshness::Linearizable, |_| true).await?;
+            replica.wait(Freshness::Linearizable).await?;
             Ok(())
         })
     }

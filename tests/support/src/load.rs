@@ -384,7 +384,7 @@ impl Worker {
     /// Returns whether the catalog lists the shards that `receipt` acknowledged, and no others.
     ///
     /// The two can differ although the layout shows no failure. If a node stops between the
-    /// acknowledgment of a staged write and its confirmation, the leader may confirm the write
+    /// acknowledgment of a member of an open pack and its commit, the leader may commit the write
     /// without that node's shard. It then records a relocation and lowers the durability.
     async fn has_original_shards(&self, receipt: &Receipt) -> bool {
         self.session

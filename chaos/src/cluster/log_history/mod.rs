@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pacsvault_consensus::log_store::decode_log_row;
 use pacsvault_model::{
-    catalog::{Command, CommittedVersion, command::GovernanceCommand, staged::CommitDecision},
+    catalog::{Command, CommittedVersion, command::GovernanceCommand, open_pack::OpenPackCommand},
     ids::{
         LogIndex, NodeName, ObjectKey, ObjectScope, StripeIndex, Term, VersionNumber, VolumeId,
         WallMillis, WriteId,
@@ -80,11 +80,9 @@ struct HistoryState {
     allowed: BTreeSet<(ShardId, LogIndex)>,
     /// The records written for each shard on each volume.
     records: BTreeMap<(VolumeId, ShardId), ShardRecords>,
-    /// The volumes of each staged write, in shard order.
-    staged: BTreeMap<WriteId, Vec<VolumeId>>,
-    /// Volumes that lacked their shard when a staged write was confirmed.
+    /// Volumes that lacked their shard when a member of an open pack was recovered.
     incomplete: BTreeSet<VolumeId>,
-    /// Staged writes that were confirmed without all of their shards.
+    /// Members that were recovered without all of their shards.
     incomplete_writes: BTreeSet<WriteId>,
     packs: PackHistory,
 }
@@ -194,28 +192,23 @@ impl HistoryState {
             .any(|(_, grants)| grants.contains(&discard))
     }
 
-    /// Records which volumes lack a shard of a staged write that `command` confirms.
-    fn track_staged_write(&mut self, command: &Command) {
-        if let Command::Stage(stage) = command
-            && let Some(stripe) = stage.commit.stripes.first()
-        {
-            self.staged
-                .insert(stage.commit.write_id, stripe.placement.clone());
-        }
-        if let Command::Settle(settle) = command
-            && let CommitDecision::Confirm {
-                persisted,
+    /// Records which volumes lack a shard of a member that `command` commits.
+    fn track_member(&mut self, command: &Command) {
+        if let Command::OpenPack(command) = command
+            && let OpenPackCommand::Commit {
+                commit,
                 unreachable,
-            } = settle.decision
-            && let Some(placement) = self.staged.get(&settle.write_id)
+            } = &**command
+            && let Some(stripe) = commit.stripes.first()
         {
-            let missing = placement
+            let missing = stripe
+                .placement
                 .iter()
                 .enumerate()
-                .filter(|(shard, _)| (persisted | unreachable) & (1 << shard) == 0);
+                .filter(|(shard, _)| (stripe.persisted | unreachable) & (1 << shard) == 0);
             self.incomplete.extend(missing.map(|(_, volume)| *volume));
-            if (persisted.count_ones() as usize) < placement.len() {
-                self.incomplete_writes.insert(settle.write_id);
+            if (stripe.persisted.count_ones() as usize) < stripe.placement.len() {
+                self.incomplete_writes.insert(commit.write_id);
             }
         }
     }
@@ -273,9 +266,13 @@ fn grant_of(command: &Command) -> Option<DeletionGrant> {
             replace.replaces,
             replace.commit.write_id,
         )),
-        Command::Stage(stage) => Some(DeletionGrant::Commit(stage.commit.write_id)),
         Command::Commit(commit) => Some(DeletionGrant::Commit(commit.write_id)),
-        Command::Settle(settle) => Some(DeletionGrant::Relocate(settle.write_id, StripeIndex(0))),
+        Command::OpenPack(command) => match &**command {
+            OpenPackCommand::Commit { commit, .. } => Some(DeletionGrant::Commit(commit.write_id)),
+            OpenPackCommand::Open(_) | OpenPackCommand::Seal(_) | OpenPackCommand::Close(..) => {
+                None
+            }
+        },
         Command::Relocate(relocate) => {
             Some(DeletionGrant::Relocate(relocate.write_id, relocate.stripe))
         }
@@ -352,7 +349,7 @@ impl LogHistory {
             .flat_map(|entry| &entry.proposals)
             .flat_map(Proposal::iter)
         {
-            state.track_staged_write(command);
+            state.track_member(command);
             let (indexes, volume) = match command {
                 Command::SetVolumeState {
                     volume,
@@ -381,13 +378,13 @@ impl LogHistory {
         state.entries.insert((index, term), grants);
     }
 
-    /// Returns the volumes that lacked their shard when a staged write was confirmed, and forgets
+    /// Returns the volumes that lacked their shard when a member was recovered, and forgets
     /// them.
     pub fn take_incomplete_volumes(&self) -> BTreeSet<VolumeId> {
         std::mem::take(&mut self.state().incomplete)
     }
 
-    /// Returns whether `write_id` was staged, and then confirmed without all of its shards.
+    /// Returns whether `write_id` was recovered from an open pack without all of its shards.
     pub fn is_incomplete_write(&self, write_id: WriteId) -> bool {
         self.state().incomplete_writes.contains(&write_id)
     }

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pacsvault_model::{
-    catalog::{Command, CommitRecord},
+    catalog::{Command, CommitRecord, open_pack::OpenPackCommand},
     ids::{LogIndex, NodeName, ObjectKey, ProfileName, ShardIndex, StripeIndex, VolumeId, WriteId},
     origin::Principal,
     pack::{PackCommand, PackMember},
@@ -106,7 +106,11 @@ impl PackHistory {
     ) {
         match command {
             Command::Commit(commit) => self.record_write(commit),
-            Command::Stage(stage) => self.record_write(&stage.commit),
+            Command::OpenPack(command) => {
+                if let OpenPackCommand::Commit { commit, .. } = &**command {
+                    self.record_write(commit);
+                }
+            }
             Command::Replace(replace) => self.record_write(&replace.commit),
             Command::Pack(command) => match &**command {
                 PackCommand::Prepare { commit, manifest }

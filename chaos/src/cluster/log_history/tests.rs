@@ -1,10 +1,7 @@
 //! Tests of authorized and unauthorized shard deletions.
 
 use pacsvault_model::{
-    catalog::{
-        command::{Relocate, Replace},
-        staged::{Settle, Stage},
-    },
+    catalog::command::{Relocate, Replace},
     checksum::chunk_crcs,
     ids::{ShardIndex, VolumeId},
     layout::profile::Code,
@@ -97,31 +94,18 @@ fn check(authority: u64, committed: Option<&CommittedVersion>) -> Result<(), Str
 }
 
 #[test]
-fn confirmed_write_reports_only_the_volume_that_lacks_its_shard() {
+fn recovered_member_reports_only_the_volume_that_lacks_its_shard() {
     let placement = [VolumeId([1; 16]), VolumeId([2; 16]), VolumeId([3; 16])];
     let mut commit = record(1, 1, b"content").commit;
     commit.stripes[0].placement = placement.to_vec();
-    let decision = CommitDecision::Confirm {
-        persisted: 0b100,
+    commit.stripes[0].persisted = 0b100;
+    let command = OpenPackCommand::Commit {
+        commit,
         unreachable: 0b010,
-    };
-    let settle = Settle {
-        key: object_key(),
-        write_id: write_id(1),
-        decision,
     };
     let history = LogHistory::default();
 
-    append_entry(
-        &history,
-        7,
-        BEFORE_EXPIRY,
-        vec![Command::Stage(Box::new(Stage {
-            commit,
-            epochs: vec![1; 3],
-        }))],
-    );
-    append_entry(&history, 8, BEFORE_EXPIRY, vec![Command::Settle(settle)]);
+    append_entry(&history, 7, BEFORE_EXPIRY, vec![command.into()]);
 
     assert_eq!(
         history.take_incomplete_volumes(),

@@ -9,11 +9,14 @@ use super::actor::Actor;
 use crate::{
     check::study::{Reading, check_patient, check_reading},
     clients::archive::Archive,
+    ledger::now_ms,
     record::{FindingKind, Operation, Study},
     site::{Site, Source},
 };
 
 const REST_MIN: Duration = Duration::from_secs(2);
+/// How long a study may lack an acknowledged instance whose gateway has failed.
+const VISIBILITY_DELAY_MAX_MS: u64 = 15_000;
 /// The share of studies that are opened with DICOMweb, in a site that has it.
 const WEB_SHARE: f64 = 0.7;
 
@@ -47,8 +50,16 @@ pub async fn open_studies(mut actor: Actor<'_>) -> Result<()> {
 
 /// Retrieves and checks a study. The report decides later whether a stale answer was allowed.
 pub async fn open(site: &Site<'_>, source: Source<'_>, study: &Study) -> Result<Reading> {
+    let visible_until_ms = now_ms().saturating_sub(VISIBILITY_DELAY_MAX_MS);
     let reading = site.read_study(source, study).await?;
-    for mut discrepancy in check_reading(&*site.ledger.history()?, study, &reading) {
+    let history = site.ledger.history()?;
+    let mut discrepancies = check_reading(&history, study, &reading);
+    discrepancies.retain(|found| {
+        found.kind != FindingKind::Lost
+            || !history.was_arriving(study, &found.subject, visible_until_ms, reading.began)
+    });
+    drop(history);
+    for mut discrepancy in discrepancies {
         if discrepancy.is_stale {
             discrepancy.kind = FindingKind::StaleRead;
         }

@@ -82,7 +82,7 @@ async fn open_scope(
         study,
         series,
     };
-    let mut study = listing::open_study(client, selection, listing::Intent::Inspect).await?;
+    let mut study = listing::open_study(client, selection, listing::Intent::Process).await?;
     study
         .documents
         .retain(|document| !study.view.hides(document));

@@ -11,8 +11,8 @@ use pacsvault_model::{
         command::{
             DrainTarget, GovernanceCommand, Relocate, Replace, Rewrap, StripeRecord, WrappedItem,
         },
+        open_pack::{OpenPackCommand, OpenPackId},
         reports::Report,
-        staged::{CommitDecision, Settle, Stage},
         tiering,
     },
     documents::DELETE_MARKER,
@@ -80,11 +80,12 @@ fn commit(record: CommitRecord) -> Command {
     Command::Commit(Box::new(record))
 }
 
-fn stage(record: CommitRecord) -> Command {
-    Command::Stage(Box::new(Stage {
+fn member(record: CommitRecord) -> Command {
+    OpenPackCommand::Commit {
         commit: record,
-        epochs: Vec::new(),
-    }))
+        unreachable: 0,
+    }
+    .into()
 }
 
 fn put(record: CommitRecord) -> Command {
@@ -198,11 +199,7 @@ fn object_commands_match_the_table() {
         media_type: DELETE_MARKER.to_owned(),
         ..commit_by("g")
     };
-    let settle = Settle {
-        key: key(),
-        write_id: WRITE_ID,
-        decision: CommitDecision::Abort,
-    };
+    let pack = OpenPackId::containing(WRITE_ID);
     let rewrap = Rewrap {
         item: WrappedItem::Key(WRITE_ID),
         before: Vec::new().into(),
@@ -211,14 +208,14 @@ fn object_commands_match_the_table() {
     assert_rules([
         (commit(commit_by("g")), "go AnyNode Commit"),
         (commit(commit_by("h")), "o AnyNode Commit"),
-        (stage(commit_by("g")), "g AnyNode Commit"),
-        (stage(commit_by("h")), " AnyNode Commit"),
+        (member(commit_by("g")), "g AnyNode Commit"),
+        (member(commit_by("h")), " AnyNode Commit"),
         (put(commit_by("g")), "g AnyNode store:writer study"),
         (put(commit_by("h")), " AnyNode store:writer study"),
         (put(marker), "g AnyNode delete:curator! study"),
         (
-            Command::Settle(settle),
-            "g AnyNode store:writer,curator study",
+            OpenPackCommand::Close(ObjectScope::containing(&key()), pack).into(),
+            "g AnyNode store:writer study",
         ),
         (
             Command::Delete {

@@ -8,10 +8,7 @@ use std::{
 
 use pacsvault_coordinator::{CompletedWrite, Coordinator, Options, PutHeader, retry::retry_write};
 use pacsvault_model::{
-    catalog::{
-        Command, Outcome, Rejection,
-        staged::{CommitDecision, Settle},
-    },
+    catalog::{Outcome, Rejection},
     ids::{LayoutVersion, LogIndex, NodeId, SiteName, VersionNumber},
     layout::{Layout, NodeState},
     origin::Principal,
@@ -450,47 +447,4 @@ async fn commit_is_hedged_when_first_node_is_unresponsive() {
         (Class::Unknown, ErrorCode::UnknownOutcome),
         "{error}"
     );
-}
-
-#[tokio::test]
-async fn stage_is_confirmed_only_if_shards_are_durable_in_expected_epochs() {
-    let cluster = TestCluster::new(4, 2);
-    let coordinator =
-        cluster.coordinator(|options| options.staging_latency_threshold = Duration::ZERO);
-    let proposed = async |number| {
-        let is_stored = put(&coordinator, number).await.is_ok();
-        coordinator.flush().await;
-        let name = |command| match command {
-            Command::Stage(_) => "stage",
-            Command::Settle(Settle {
-                decision: CommitDecision::Abort,
-                ..
-            }) => "abort",
-            Command::Settle(_) => "confirm",
-            _ => "commit",
-        };
-        (
-            cluster
-                .state()
-                .proposed
-                .drain(..)
-                .map(name)
-                .collect::<Vec<_>>(),
-            is_stored,
-        )
-    };
-    assert_eq!(
-        proposed(1).await,
-        (vec!["commit"], true),
-        "no epoch is known"
-    );
-    assert_eq!(proposed(2).await, (vec!["stage", "confirm"], true));
-    cluster.state().epoch += 1;
-    assert_eq!(
-        proposed(3).await,
-        (vec!["stage", "commit"], true),
-        "the leader may have aborted it"
-    );
-    cluster.state().full_nodes.extend(1..=NODES);
-    assert_eq!(proposed(4).await, (vec!["stage", "abort"], false));
 }

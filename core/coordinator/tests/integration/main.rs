@@ -3,6 +3,7 @@
 mod encryption;
 mod failover;
 mod isolation;
+mod open_packs;
 mod pack_format;
 mod pack_verification;
 mod packs;

@@ -10,13 +10,13 @@ use crate::{
         gateways::GatewayName,
         history::RestorePoint,
         identity::IdentityCommand,
+        open_pack::{OpenPackCommand, OpenPackId},
         pack::PackCommand,
         recovery,
         removal::{Removal, RemovalMode},
         reports::Report,
         retention::Pseudonym,
         shares::Share,
-        staged::{Settle, Stage},
         tiering,
     },
     config::ConfigChange,
@@ -187,17 +187,20 @@ pub enum Command {
     },
     /// Removes a gateway from the registry, if it is registered.
     ForgetGateway(GatewayName),
-    /// Stages a commit whose shards are still being written (see [`super::staged`]). The outcome
-    /// contains the version that the commit will create.
-    Stage(Box<Stage>),
-    /// Confirms or aborts a staged commit.
-    Settle(Settle),
+    /// A change to an open pack.
+    OpenPack(Box<OpenPackCommand>),
     /// A command for access control, auditing or retention.
     Governance(Box<GovernanceCommand>),
     /// A commit with S3 semantics.
     Put(Box<Put>),
     /// A change to a bucket or to an object in it.
     Bucket(Box<BucketChange>),
+}
+
+impl From<OpenPackCommand> for Command {
+    fn from(command: OpenPackCommand) -> Self {
+        Self::OpenPack(Box::new(command))
+    }
 }
 
 impl Command {
@@ -236,8 +239,7 @@ impl Command {
             | Self::RegisterGateway { .. }
             | Self::ForgetGateway(_)
             | Self::Commit(_)
-            | Self::Stage(_)
-            | Self::Settle(_)
+            | Self::OpenPack(_)
             | Self::Replace(_)
             | Self::Pack(_)
             | Self::Put(_)
@@ -444,9 +446,10 @@ pub enum Rejection {
     /// before it retries.
     #[error("{0} was modified concurrently")]
     Changed(String),
-    /// Another write to the same key is staged. The caller can retry after that commit is resolved.
-    #[error("another write to this key is being committed; nothing was changed; retry the request")]
-    CommitPending,
+    /// The command affects these open packs. They are now sealed, and the caller can retry after they
+    /// have been closed.
+    #[error("recent instances are still being committed; nothing was changed; retry the request")]
+    CommitPending(Vec<OpenPackId>),
     /// A legal hold prevents the operation.
     #[error("{0}")]
     LegalHold(String),
@@ -513,6 +516,8 @@ pub enum Outcome {
     Done,
     /// The node is a member with this ID.
     Joined(NodeId),
+    /// The pack was opened by this log entry.
+    Opened(LogIndex),
     /// The write was committed, either by this command or by an earlier one.
     Committed {
         version: Box<CommittedVersion>,

@@ -130,8 +130,8 @@ pub struct Relocation {
     /// copies.
     pub index: LogIndex,
     /// For each shard, at most one other volume that may still have a copy. That volume is the
-    /// shard's location before its last move, or a volume that did not respond when a staged commit
-    /// was resolved.
+    /// shard's location before its last move, or a volume that did not respond when an open pack
+    /// was recovered.
     pub former: BTreeMap<ShardIndex, VolumeId>,
 }
 

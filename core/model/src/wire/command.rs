@@ -6,6 +6,7 @@ use v1::command::Kind;
 use super::{
     InvalidField, Parsed, copy_bytes, encode_volume_ids,
     layout::{parse_node_state, parse_version, parse_volume_state},
+    open_pack::parse_id,
     parse, parse_all, parse_fixed, parse_text, parse_u8, parse_volume_ids, required, v1,
 };
 use crate::{
@@ -17,7 +18,6 @@ use crate::{
             SharedName, WrappedItem,
         },
         query::{OutdatedItem, OutdatedPage},
-        staged::{CommitDecision, Settle, Stage},
     },
     ids::{
         ClusterId, Digest, Incarnation, LogIndex, NodeId, ShardIndex, StripeIndex, VersionNumber,
@@ -144,11 +144,7 @@ impl From<&Command> for v1::Command {
             }
             Command::ForgetGateway(name) => Kind::ForgetGateway(name.to_string()),
             Command::Rewrap(rewrap) => Kind::Rewrap(rewrap.into()),
-            Command::Stage(stage) => Kind::Stage(v1::Stage {
-                commit: Some((&stage.commit).into()),
-                epochs: stage.epochs.clone(),
-            }),
-            Command::Settle(settle) => Kind::Settle(settle.into()),
+            Command::OpenPack(command) => Kind::OpenPack((&**command).into()),
             Command::Governance(governance) => Kind::Governance((&**governance).into()),
             Command::Put(put) => Kind::Put(v1::Put {
                 commit: Some((&put.commit).into()),
@@ -284,11 +280,7 @@ impl TryFrom<v1::Command> for Command {
             },
             Kind::ForgetGateway(name) => Self::ForgetGateway(parse_text("forget_gateway", &name)?),
             Kind::Rewrap(rewrap) => Self::Rewrap(parse("rewrap", Some(rewrap))?),
-            Kind::Stage(stage) => Self::Stage(Box::new(Stage {
-                commit: parse("stage.commit", stage.commit)?,
-                epochs: stage.epochs,
-            })),
-            Kind::Settle(settle) => Self::Settle(parse("settle", Some(settle))?),
+            Kind::OpenPack(command) => Self::OpenPack(Box::new(parse("open_pack", Some(command))?)),
             Kind::Governance(governance) => {
                 Self::Governance(Box::new(parse("governance", Some(governance))?))
             }
@@ -300,41 +292,6 @@ impl TryFrom<v1::Command> for Command {
                 scope: parse_text("scope", &body.scope)?,
                 kind: required("kind", body.kind)?,
             })),
-        })
-    }
-}
-
-impl From<&Settle> for v1::Settle {
-    fn from(settle: &Settle) -> Self {
-        let confirm = match settle.decision {
-            CommitDecision::Confirm {
-                persisted,
-                unreachable,
-            } => Some(v1::Confirmation {
-                persisted,
-                unreachable,
-            }),
-            CommitDecision::Abort => None,
-        };
-        Self {
-            key: Some((&settle.key).into()),
-            write_id: copy_bytes(&settle.write_id.0),
-            confirm,
-        }
-    }
-}
-
-impl TryFrom<v1::Settle> for Settle {
-    type Error = InvalidField;
-    fn try_from(message: v1::Settle) -> Parsed<Self> {
-        let confirm = |confirmation: v1::Confirmation| CommitDecision::Confirm {
-            persisted: confirmation.persisted,
-            unreachable: confirmation.unreachable,
-        };
-        Ok(Self {
-            key: parse("key", message.key)?,
-            write_id: WriteId(parse_fixed("write_id", &message.write_id)?),
-            decision: message.confirm.map_or(CommitDecision::Abort, confirm),
         })
     }
 }
@@ -584,6 +541,7 @@ impl From<&Outcome> for v1::Outcome {
         let kind = match outcome {
             Outcome::Done => Kind::Done(true),
             Outcome::Joined(node) => Kind::Joined(node.0),
+            Outcome::Opened(index) => Kind::Opened(index.0),
             Outcome::Committed { version, created } => Kind::Committed(v1::Committed {
                 stored: Some((&**version).into()),
                 created: *created,
@@ -605,6 +563,7 @@ impl TryFrom<v1::Outcome> for Outcome {
         Ok(match required("kind", message.kind)? {
             Kind::Done(_) => Self::Done,
             Kind::Joined(node) => Self::Joined(NodeId(node)),
+            Kind::Opened(index) => Self::Opened(LogIndex(index)),
             Kind::Committed(body) => Self::Committed {
                 version: Box::new(parse("committed.stored", body.stored)?),
                 created: body.created,
@@ -649,7 +608,9 @@ impl From<&Rejection> for v1::Rejection {
             Rejection::Malformed(text) => Kind::Malformed(text),
             Rejection::NotFound(text) => Kind::NotFound(text),
             Rejection::Changed(text) => Kind::Changed(text),
-            Rejection::CommitPending => Kind::Unsettled(true),
+            Rejection::CommitPending(packs) => Kind::CommitPending(v1::OpenPackIds {
+                ids: packs.iter().map(|id| copy_bytes(&id.0)).collect(),
+            }),
             Rejection::LegalHold(text) => Kind::LegalHold(text),
             Rejection::Retained(text) => Kind::Retained(text),
             Rejection::PreconditionFailed(text) => Kind::PreconditionFailed(text),
@@ -701,7 +662,13 @@ impl TryFrom<v1::Rejection> for Rejection {
             Kind::Malformed(text) => Self::Malformed(text),
             Kind::NotFound(text) => Self::NotFound(text),
             Kind::Changed(text) => Self::Changed(text),
-            Kind::Unsettled(_) => Self::CommitPending,
+            Kind::CommitPending(packs) => Self::CommitPending(
+                packs
+                    .ids
+                    .iter()
+                    .map(|id| parse_id(id))
+                    .collect::<Parsed<_>>()?,
+            ),
             Kind::LegalHold(text) => Self::LegalHold(text),
             Kind::Retained(text) => Self::Retained(text),
             Kind::PreconditionFailed(text) => Self::PreconditionFailed(text),

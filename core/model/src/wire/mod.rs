@@ -44,6 +44,7 @@ mod governance;
 mod health;
 mod identity;
 mod layout;
+mod open_pack;
 mod pack;
 mod proposal;
 mod recovery;

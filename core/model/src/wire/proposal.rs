@@ -14,9 +14,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 
-use super::{InvalidField, Parsed, decode_framed, encode_framed, parse, v1};
+use super::{
+    InvalidField, Parsed, copy_bytes, decode_framed, encode_framed, open_pack::parse_id, parse, v1,
+};
 use crate::{
-    catalog::{Command, Error},
+    catalog::{Command, Error, open_pack::OpenPackId},
     ids::WallMillis,
     limits::COMMANDS_PER_ENTRY_MAX,
     origin::Origin,
@@ -78,6 +80,8 @@ pub struct Proposal {
     /// content. The node that authorizes the proposal sets this flag. Only the state machine knows
     /// the current version, and only that node knows the roles of the requester.
     pub forbids_replacement: bool,
+    /// The proposer's own open pack, if the commits cannot conflict with its members.
+    pub open_pack: Option<OpenPackId>,
 }
 
 impl Proposal {
@@ -87,6 +91,7 @@ impl Proposal {
             origin,
             commands: commands.into_iter().map(EncodedCommand::from).collect(),
             forbids_replacement: false,
+            open_pack: None,
         }
     }
 
@@ -116,6 +121,8 @@ pub struct ProposalMessage {
     pub commands: Vec<Bytes>,
     #[prost(bool, tag = "8")]
     pub forbids_replacement: bool,
+    #[prost(bytes = "bytes", tag = "9")]
+    pub open_pack: Bytes,
 }
 
 impl From<&Proposal> for ProposalMessage {
@@ -129,6 +136,10 @@ impl From<&Proposal> for ProposalMessage {
             origin: Some((&proposal.origin).into()),
             commands,
             forbids_replacement: proposal.forbids_replacement,
+            open_pack: proposal
+                .open_pack
+                .map(|id| copy_bytes(&id.0))
+                .unwrap_or_default(),
         }
     }
 }
@@ -152,6 +163,9 @@ impl TryFrom<ProposalMessage> for Proposal {
             origin: parse("origin", message.origin)?,
             commands: commands.map_err(|error| error.within("commands"))?,
             forbids_replacement: message.forbids_replacement,
+            open_pack: (!message.open_pack.is_empty())
+                .then(|| parse_id(&message.open_pack))
+                .transpose()?,
         })
     }
 }

@@ -99,7 +99,7 @@ pub fn rejection_to_error(rejection: &Rejection) -> RequestError {
         }
         Rejection::WriteExpired { .. } => (Class::Reject, ErrorCode::WriteExpired),
         Rejection::ClockAhead { .. } => (Class::Reject, ErrorCode::ClockSkew),
-        Rejection::CommitPending => (Class::Retry, ErrorCode::Unavailable),
+        Rejection::CommitPending(_) => (Class::Retry, ErrorCode::Unavailable),
         Rejection::NotFound(_) => (Class::NotFound, ErrorCode::NotFound),
         Rejection::Changed(_) => (Class::Retry, ErrorCode::Conflict),
         Rejection::UpgradePending { .. } => (Class::Reject, ErrorCode::UpgradePending),

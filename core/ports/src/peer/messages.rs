@@ -89,7 +89,7 @@ pub enum Freshness {
     Linearizable,
     /// Reads the state at the given catalog time, with the same consistency as `Linearizable`.
     AsOf(WallMillis),
-    /// Reads the local replica as it is, without waiting for staged commits or confirming a miss.
+    /// Reads the local replica as it is, without waiting for open packs or confirming a miss.
     /// Only the guard of an isolated node uses this. It cannot be requested over the network.
     Local,
 }

@@ -163,6 +163,7 @@ pub async fn store(
     let accepted = ingest(gateway, file, options)
         .await
         .map_err(RequestError::from)?;
+    gateway.client.coordinator().flush().await;
     let is_pending = !accepted.output.receipt.key.is_instance();
     Ok(Json(json!({"pending": is_pending})))
 }

@@ -40,7 +40,7 @@ use crate::{
     state::{recovery, update_state},
     tables::{Table, scan_prefix},
     txn::Txn,
-    versions::{Versions, staging::Staging},
+    versions::{Versions, open_pack_table::OpenPackTable},
 };
 
 /// The most audit records that the cluster may have before a recovery starts. Each imported batch
@@ -78,7 +78,9 @@ pub(crate) fn apply(
     step: &RecoveryStep,
 ) -> Result<(), CommandError> {
     let Versions {
-        staging, derived, ..
+        open_packs,
+        derived,
+        ..
     } = versions;
     let event = match (step, recovery(txn.overlay)?) {
         (
@@ -89,7 +91,7 @@ pub(crate) fn apply(
             },
             None,
         ) => {
-            lock_cluster(txn, staging, access, blocked)?;
+            lock_cluster(txn, access, blocked)?;
             store(
                 txn.overlay,
                 &v1::RecoveryRecord {
@@ -160,17 +162,17 @@ pub(crate) fn apply(
             })
         }
         (RecoveryStep::Skip(key, version), Some(_)) => {
-            skip_versions(txn, staging, key, version.0).map(|()| None)?
+            skip_versions(txn, open_packs, key, version.0).map(|()| None)?
         }
         (RecoveryStep::Expect(key, version), Some(_)) => {
-            skip_versions(txn, staging, key, version.0.saturating_sub(1))?;
+            skip_versions(txn, open_packs, key, version.0.saturating_sub(1))?;
             txn.overlay.put(
                 Table::ExpectedVersion.key(&[&keys::object_name(key)]),
                 version.0.to_be_bytes().to_vec(),
             );
             None
         }
-        (RecoveryStep::Backdate(versions), Some(_)) => backdate(txn, staging, derived, versions)?,
+        (RecoveryStep::Backdate(versions), Some(_)) => backdate(txn, derived, versions)?,
         (RecoveryStep::Report(report, record), Some(_)) => {
             let kind = report.kind().as_str();
             let name = &report.message().name;
@@ -217,12 +219,10 @@ pub(crate) fn apply(
 /// Checks that the cluster is empty, and installs a policy that grants roles only to the caller.
 fn lock_cluster(
     txn: &mut Txn<'_, '_>,
-    staging: &Staging,
     access: &mut Access,
     blocked: &[String],
 ) -> Result<(), CommandError> {
-    if !staging.all().is_empty() || !scan_prefix(txn.overlay, keys::all_objects().0, 1)?.is_empty()
-    {
+    if !scan_prefix(txn.overlay, keys::all_objects().0, 1)?.is_empty() {
         return Err(rejected(
             "cannot start the recovery: this cluster has already stored data; recover into a new, \
              empty cluster",
@@ -343,7 +343,7 @@ fn import_audit_records(
 /// number that follows it.
 pub(crate) fn skip_versions(
     txn: &mut Txn<'_, '_>,
-    staging: &Staging,
+    open_packs: &OpenPackTable,
     key: &ObjectKey,
     highest_version: u32,
 ) -> Result<(), CommandError> {
@@ -352,9 +352,7 @@ pub(crate) fn skip_versions(
         return Err(rejected("the key is reserved for packs"));
     }
     let object = read_object(txn.overlay, &name)?.unwrap_or_default();
-    if staging.contains(key) {
-        return Err(Rejection::CommitPending.into());
-    }
+    open_packs.check_none_in(&ObjectScope::containing(key))?;
     if object.highest_version < highest_version {
         txn.overlay.put(
             keys::object(&name),
@@ -370,7 +368,6 @@ pub(crate) fn skip_versions(
 /// Restores the original commit time, writer and settings of versions within one study or bucket.
 fn backdate(
     txn: &mut Txn<'_, '_>,
-    staging: &Staging,
     derived: &mut DerivedTables,
     versions: &[RecoveredVersion],
 ) -> Result<Option<AuditEvent<'static>>, CommandError> {
@@ -385,9 +382,6 @@ fn backdate(
         ..
     } in versions
     {
-        if staging.contains(key) {
-            return Err(Rejection::CommitPending.into());
-        }
         if scope != Some(ObjectScope::containing(key)) || *time > txn.context.time {
             return Err(rejected(
                 "cannot restore version history: the versions belong to different studies or \

@@ -21,6 +21,7 @@ use pacsvault_model::{
     catalog::{
         CommitRecord, CommittedVersion, Error, Outcome, Rejection, View,
         buckets::{BucketChange, PARTS_MAX, Put, RESERVED_PREFIX, SETTING_BYTES_MAX, parts_prefix},
+        structure::check_structure,
     },
     documents::is_disposable,
     ids::{BucketName, Date, ObjectKey, ObjectName, ObjectScope, VersionNumber, WallMillis},
@@ -51,7 +52,7 @@ use crate::{
     tables::{Table, read_message, scan_prefix, scope_prefix},
     trash::is_trashed,
     txn::Txn,
-    validation::{already_committed, check_structure, current_encoding, next_version},
+    validation::{already_committed, current_encoding, next_version},
     versions::Versions,
     write_quota,
 };
@@ -275,9 +276,6 @@ pub(crate) fn put(
         let reason = format!("write ID {} has already been used", commit.write_id);
         return Err(Rejection::Malformed(reason).into());
     }
-    if versions.staging.find_staged(commit)?.is_some() {
-        return Err(Rejection::CommitPending.into());
-    }
     key_rotation::check_not_retired(txn.overlay, commit)?;
     let is_part = is_part(put)?;
     let scope = ObjectScope::containing(&commit.key);
@@ -319,7 +317,7 @@ pub(crate) fn put(
         Some(upload) => stored_parts(txn.overlay, &scope, upload)?,
         None => Vec::new(),
     };
-    storage_quota::check_put(txn, &versions.staging, commit, &purged_parts)?;
+    storage_quota::check_put(txn, &versions.open_packs, commit, &purged_parts)?;
     deletion::admit_deletion(txn, &commit.key, &superseded)?;
 
     admission.count(txn);
@@ -364,7 +362,7 @@ pub(crate) fn apply(
         Kind::Create(has_lock) => {
             create_bucket(txn, scope, has_lock.then(v1::ObjectLock::default))?
         }
-        Kind::Remove(_) => remove_bucket(txn, versions, scope)?,
+        Kind::Remove(_) => remove_bucket(txn, scope)?,
         Kind::Versioning(requested) => {
             let detail = if *requested == v1::Versioning::Enabled as i32 {
                 "versioning enabled"
@@ -450,15 +448,10 @@ fn create_bucket(
     }
 }
 
-fn remove_bucket(
-    txn: &mut Txn<'_, '_>,
-    versions: &mut Versions,
-    scope: &ObjectScope,
-) -> Result<(), CommandError> {
+fn remove_bucket(txn: &mut Txn<'_, '_>, scope: &ObjectScope) -> Result<(), CommandError> {
     if find(txn.overlay, scope)?.is_none() {
         return Ok(());
     }
-    versions.staging.check_none_staged(scope)?;
     if objects::object_count(txn.overlay, scope)? > 0
         || !scan_prefix(txn.overlay, Table::Upload.scope_key(scope), 1)?.is_empty()
     {
@@ -593,9 +586,6 @@ fn update_version(
     let bucket = require_bucket(txn.overlay, scope)?;
     let key = object_key(scope, &target.name)?;
     let version = VersionNumber(target.version);
-    if versions.staging.contains(&key) {
-        return Err(Rejection::CommitPending.into());
-    }
     let name = keys::object_name(&key);
     let is_updatable = |record: &v1::StoredVersion| {
         record.deleted.is_none() && !is_delete_marker(record) && is_protected(record)

@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! - A node is removed only if no live or staged stripe refers to one of its volumes and it is not
+//! - A node is removed only if no live stripe or open pack refers to one of its volumes and it is not
 //!   the last voter. Unless the removal is forced, it must also have none of the risks that
 //!   [`pacsvault_model::layout::removal`] finds for the profiles in use.
 //! - A drain starts only if none of [`Layout::required_profiles`] loses its durability target or
@@ -60,14 +60,9 @@ pub(crate) fn check_removal(
         .values()
         .filter(|volume| volume.node == node.id)
     {
-        let staged = versions
-            .staging
-            .all()
-            .values()
-            .flat_map(|staged| &staged.record.commit.stripes);
-        shard_count += staged
-            .filter(|stripe| stripe.placement.contains(&volume.id))
-            .count() as u64;
+        versions
+            .open_packs
+            .check_none(|pack| pack.opening.volumes().contains(&volume.id))?;
         shard_count += volume_totals(overlay, volume.id)?.stripes;
     }
     if shard_count > 0 {
@@ -122,6 +117,9 @@ pub(crate) fn check_fence(
     if context.is_from_node() || !layout.is_available(volume) {
         return Ok(());
     }
+    versions
+        .open_packs
+        .check_none(|pack| pack.opening.volumes().contains(&volume))?;
     // Flush the derived tables so that the totals include earlier commands of this entry.
     versions.derived.flush(overlay, context.index)?;
     let groups = repair::groups(overlay)?;

@@ -105,8 +105,10 @@ impl Selection {
         key: &ObjectKey,
         version: Option<VersionNumber>,
     ) -> Result<Self, CommandError> {
-        if versions.staging.contains(key) {
-            return Err(Rejection::CommitPending.into());
+        if key.is_instance() {
+            versions
+                .open_packs
+                .check_none_in(&ObjectScope::containing(key))?;
         }
         let name = keys::object_name(key);
         let Some(object) = read_object(txn.overlay, &name)? else {

@@ -38,7 +38,7 @@ use crate::{
     rejections, state, storage_quota,
     txn::Txn,
     validation::{already_committed, check_write_window, current_encoding},
-    versions::{Versions, staging::Staging},
+    versions::Versions,
     write_quota,
 };
 
@@ -71,8 +71,9 @@ pub(crate) fn import(
     for key in &hidden_keys {
         rejections::check_storable(txn.overlay, key)?;
     }
-    check_new(txn, &versions.staging, &study, members)?;
-    storage_quota::check_import(txn, &versions.staging, commit, members)?;
+    versions.open_packs.check_none_in(&study)?;
+    check_new(txn, &study, members)?;
+    storage_quota::check_import(txn, &versions.open_packs, commit, members)?;
     let admission = write_quota::admit_pack(txn, commit, members)?;
 
     admission.count(txn);
@@ -105,7 +106,7 @@ pub(crate) fn recover(
     }
     let pack = check_pack(txn, durability, commit, manifest, false)?;
     let study = ObjectScope::containing(&commit.key);
-    versions.staging.check_none_staged(&study)?;
+    versions.open_packs.check_none_in(&study)?;
     let (moved, members): (Vec<_>, Vec<_>) = manifest
         .members
         .iter()
@@ -215,7 +216,6 @@ fn record_in_feed(
 /// Rejects the import unless the key and the SOP Instance UID of every member are unused.
 fn check_new(
     txn: &Txn<'_, '_>,
-    staging: &Staging,
     study: &ObjectScope,
     members: &[PackMember],
 ) -> Result<(), CommandError> {
@@ -230,17 +230,13 @@ fn check_new(
             "it has been stored before",
         ));
     }
-    // Only a current or staged instance can claim a UID.
-    let has_instances =
-        object_count(txn.overlay, study)? > 0 || staging.check_none_staged(study).is_err();
+    // Only a current instance can claim a UID.
+    let has_instances = object_count(txn.overlay, study)? > 0;
     let mut uids = BTreeSet::new();
     for PackMember { key, .. } in members {
-        if staging.contains(key) {
-            return Err(Rejection::CommitPending.into());
-        }
         let is_reused = !uids.insert(key.instance())
             || (has_instances
-                && matches!(instance_uids::claim(txn, staging, key)?, Claim::Conflict(_)));
+                && matches!(instance_uids::claim(txn.overlay, key)?, Claim::Conflict(_)));
         if is_reused {
             return Err(not_new(key, "another series uses its SOP Instance UID"));
         }

@@ -1,7 +1,10 @@
 //! The checks that every new pack must pass, whether it was packed, imported or recovered.
 
 use pacsvault_model::{
-    catalog::{CommitRecord, CommittedVersion, Rejection, View},
+    catalog::{
+        CommitRecord, CommittedVersion, Rejection, View,
+        structure::{check_encoding, check_shared_attributes},
+    },
     documents::is_packable,
     encryption::generation,
     limits::{STRIPE_BYTES_MAX, STRIPES_MAX},
@@ -14,7 +17,7 @@ use crate::{
     erasure, key_rotation, keys,
     objects::members::{PACK_VERSION, read_pack},
     txn::Txn,
-    validation::{check_encoding, check_fences, check_shared_attributes, new_version},
+    validation::{check_fences, new_version},
 };
 
 /// Checks everything about a new pack except its write window and the state of its members' keys,
@@ -85,7 +88,6 @@ fn check_members(view: &dyn View, manifest: &PackManifest) -> Result<(), Command
 fn check_unused(view: &dyn View, commit: &CommitRecord) -> Result<(), CommandError> {
     let write_id = commit.write_id;
     let is_used = view.get(&keys::write(write_id))?.is_some()
-        || view.get(&keys::staged(write_id))?.is_some()
         || view.get(&keys::deduplicated(write_id))?.is_some()
         || read_pack(view, &keys::object_name(&commit.key))?.is_some();
     if is_used {

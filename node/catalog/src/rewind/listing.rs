@@ -161,12 +161,6 @@ impl Listing {
         let command = &executed.command;
         match command {
             Command::Commit(_) => self.add_write(overlay, executed, command.clone()),
-            // A staged write can be acknowledged before it is confirmed.
-            Command::Stage(stage) => self.add_write(
-                overlay,
-                executed,
-                Command::Commit(stage.commit.clone().into()),
-            ),
             Command::Replace(replace)
                 if self
                     .unreadable

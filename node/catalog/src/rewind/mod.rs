@@ -6,7 +6,9 @@
 //!
 //! # Invariants
 //!
-//! - The later history is not trusted. None of its commands takes effect without a review.
+//! - The later history is not trusted. None of its commands takes effect without a review. The
+//!   exception is a pack that is open at its end, because no command lists its last members. It is
+//!   recovered unless its writer is blocked.
 //! - A later audit record keeps its number and its bytes, so that signed checkpoints stay valid. The
 //!   exception is a record that follows a forged audit log, which is renumbered.
 
@@ -15,7 +17,7 @@ mod listing;
 use std::{collections::BTreeSet, ops::Range};
 
 use pacsvault_model::{
-    catalog::{Error, Rejection, View, jobs::JOB_PREFIX},
+    catalog::{Error, Rejection, View, jobs::JOB_PREFIX, open_pack::OpenPack},
     ids::{Date, LogIndex, ObjectScope, Term, WallMillis},
     origin::{Origin, Principal},
     wire::{Entry, encode_framed, required, v1},
@@ -38,6 +40,7 @@ use crate::{
     survivors::{self, Survivors},
     tables::{Table, delete_prefix, read_message},
     txn::Txn,
+    versions::open_pack_table::OpenPackTable,
 };
 
 /// No counter grows this much within a recovery window, unless it was forged to make it overflow.
@@ -195,6 +198,7 @@ impl Rewind {
         )?;
         self.listing
             .add_unlisted_blocks(overlay, end.origin, end.now)?;
+        carry_over_open_packs(machine, overlay, later)?;
         machine.apply(
             overlay,
             end.index,
@@ -269,4 +273,32 @@ impl Rewind {
         }
         Ok(())
     }
+}
+
+/// Replaces the packs that were open at the point with those that are open in `later`. The members of
+/// all other packs have been committed, so they are in the review list.
+fn carry_over_open_packs(
+    machine: &mut Machine,
+    overlay: &mut Overlay<'_>,
+    later: &dyn View,
+) -> Result<(), Error> {
+    for pack in machine.open_packs().values() {
+        machine.versions.open_packs.remove(overlay, pack);
+    }
+    let policy = machine.policy();
+    for pack in OpenPackTable::load(later)?.all().values() {
+        let Origin {
+            principal,
+            on_behalf_of,
+            ..
+        } = &pack.origin;
+        if !policy.is_blocked(&principal.to_string()) && !policy.is_blocked(on_behalf_of) {
+            let sealed = OpenPack {
+                is_sealed: true,
+                ..OpenPack::clone(pack)
+            };
+            machine.versions.open_packs.put(overlay, sealed);
+        }
+    }
+    Ok(())
 }

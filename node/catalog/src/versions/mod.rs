@@ -12,9 +12,10 @@
 //!   has been [purged](crate::purged_studies). Its number is never reused.
 //! - A pack is active exactly as long as it has a live member.
 
+pub(crate) mod open_pack_table;
 pub(crate) mod placements;
-pub(crate) mod staging;
 
+use open_pack_table::OpenPackTable;
 use pacsvault_model::{
     catalog::{CommitRecord, CommittedVersion, Error, Replace, View},
     documents::{CORRECTION, is_disposable},
@@ -31,7 +32,6 @@ use pacsvault_model::{
     },
 };
 use placements::PlacementIds;
-use staging::Staging;
 
 use crate::{
     context::CommandContext,
@@ -50,7 +50,7 @@ use crate::{
 pub(crate) struct Versions {
     placements: PlacementIds,
     pub derived: DerivedTables,
-    pub staging: Staging,
+    pub open_packs: OpenPackTable,
 }
 
 impl Versions {
@@ -58,7 +58,7 @@ impl Versions {
         Ok(Self {
             placements: PlacementIds::starting_at(PlacementId(meta.next_placement)),
             derived: DerivedTables::load(view, LogIndex(meta.applied))?,
-            staging: Staging::load(view)?,
+            open_packs: OpenPackTable::load(view)?,
         })
     }
 
@@ -137,9 +137,6 @@ impl Versions {
                 encode_framed(previous),
             );
         }
-        // A staged commit enters the object's history with the time of staging, because it may have
-        // been acknowledged then. The object cannot have changed since, because staging reserves
-        // its key.
         history::record_change(
             txn,
             name,

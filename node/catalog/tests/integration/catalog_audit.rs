@@ -16,7 +16,6 @@ use pacsvault_model::{
         Command, Outcome, View, ViewError,
         audit::{AccessEvent, JournalEntry, SearchTerms},
         command::GovernanceCommand,
-        staged::{CommitDecision, Settle},
         view::{Row, Rows},
     },
     ids::{Digest, LogIndex, ObjectScope, WallMillis},
@@ -24,7 +23,9 @@ use pacsvault_model::{
     wire::{Proposal, copy_bytes, v1},
 };
 
-use crate::catalog_support::{ALL, Replica, START, commit_record, key, origin, stage, write_id_at};
+use crate::catalog_support::{
+    Replica, START, commit_member, commit_record, key, open_pack, origin, write_id_at,
+};
 
 fn origin_from(client_address: &str) -> Origin {
     Origin {
@@ -128,22 +129,15 @@ fn failure_counts_are_merged_only_if_their_proposal_is_repeated() {
 }
 
 #[test]
-fn staged_write_is_recorded_with_the_source_of_its_writer() {
+fn member_is_recorded_with_the_source_of_its_writer() {
     const KEY: &str = "main/1.2/1.3/1.4";
     let mut replica = Replica::with_cluster();
-    let write_id = write_id_at(START, 1);
-    let proposal = Proposal::new(origin_from("10.1.0.1"), [stage(KEY, write_id)]);
-    let outcome = replica.propose(START, proposal).remove(0);
+    replica.propose(
+        START,
+        Proposal::new(origin_from("10.1.0.1"), [open_pack(KEY)]),
+    );
     replica.reload();
-    let settle = Settle {
-        key: key(KEY),
-        write_id,
-        decision: CommitDecision::Confirm {
-            persisted: ALL,
-            unreachable: 0,
-        },
-    };
-    replica.apply_one(START, Command::Settle(settle));
+    let outcome = replica.apply_one(START, commit_member(KEY, 0));
 
     let stored = records(&replica, "store").remove(0);
     assert_eq!(stored.address, "10.0.0.1");

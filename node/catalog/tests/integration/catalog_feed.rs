@@ -16,7 +16,6 @@ use pacsvault_model::{
         history::RestorePoint,
         identity::{IdentityChange, IdentityCommand, InstanceRejection, PatientChange},
         recovery::RecoveryStep,
-        staged::{CommitDecision, Settle},
     },
     documents::{CORRECTION, SCRATCH},
     ids::{LogIndex, ObjectScope, Term, VersionNumber, WallMillis},
@@ -37,7 +36,9 @@ use proptest::prelude::*;
 
 use crate::{
     catalog_import::import,
-    catalog_support::{ALL, Replica, START, commit_record, entry, key, origin, stage, write_id_at},
+    catalog_support::{
+        Replica, START, commit_member, commit_record, entry, key, open_pack, origin, write_id_at,
+    },
 };
 
 const KEYS: [&str; 3] = ["main/1/1/1", "main/1/1/2", "main/1/2/3"];
@@ -260,19 +261,11 @@ fn writes_that_change_no_instance_are_not_events() {
 }
 
 #[test]
-fn staged_write_is_reported_when_it_is_confirmed() {
+fn member_is_reported_when_it_is_committed() {
     let mut catalog = Catalog::new();
-    let write_id = write_id_at(START, 1);
-    catalog.apply_for("ae/CT1", stage(KEYS[0], write_id));
+    catalog.apply_for("ae/CT1", open_pack(KEYS[0]));
     catalog.expect_events(&[]);
-    catalog.apply(Command::Settle(Settle {
-        key: key(KEYS[0]),
-        write_id,
-        decision: CommitDecision::Confirm {
-            persisted: ALL,
-            unreachable: 0,
-        },
-    }));
+    catalog.apply(commit_member(KEYS[0], 0));
     assert_eq!(
         catalog.expect_events(&[Stored])[0].calling_ae_titles,
         ["CT1"]

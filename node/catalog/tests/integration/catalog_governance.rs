@@ -17,7 +17,6 @@ use pacsvault_model::{
         audit::AccessEvent,
         command::GovernanceCommand,
         expunge::{Expunge, ExpungeReason},
-        staged::{CommitDecision, Settle},
     },
     config::ConfigChange,
     documents::{CORRECTION, DELETE_MARKER, SCRATCH},
@@ -29,7 +28,7 @@ use pacsvault_model::{
 };
 
 use crate::catalog_support::{
-    ALL, Replica, START, commit_record, encryption, key, origin, profile, spare, stage, volume,
+    ALL, Replica, START, commit_record, encryption, key, origin, profile, spare, volume,
     write_id_at,
 };
 
@@ -517,13 +516,8 @@ fn uid_of_a_held_instance_cannot_be_reused_in_another_series() {
     place_hold(&mut replica);
     let same_uid = "main/1.2/9.9/1.4";
     let forged = commit_record(same_uid, "forged", write_id_at(START, 3));
-    for command in [
-        commit_command(forged),
-        stage(same_uid, write_id_at(START, 4)),
-    ] {
-        let outcome = replica.apply_one(START, command);
-        assert!(denies_replacement(&outcome), "{outcome:?}");
-    }
+    let outcome = replica.apply_one(START, commit_command(forged));
+    assert!(denies_replacement(&outcome), "{outcome:?}");
     let new_uid = commit_record("main/1.2/9.9/1.5", "added", write_id_at(START, 5));
     replica.expect_commit(START, new_uid);
 }
@@ -1071,21 +1065,9 @@ fn two_person_approval_is_single_use_within_a_day() {
 fn audit_log_of_study_lifecycle_survives_erasure() {
     let mut replica = replica_with_policy(v1::TenantPolicy::default());
     replica.add_spare(1);
-    let staged = "main/1.2/1.3/1.5";
+    let second = "main/1.2/1.3/1.5";
     let expected = (0..6).map(volume).collect();
-    expect_success(&mut replica, stage(staged, write_id_at(START, 4)));
-    let decision = CommitDecision::Confirm {
-        persisted: ALL,
-        unreachable: 0,
-    };
-    expect_success(
-        &mut replica,
-        Command::Settle(Settle {
-            key: key(staged),
-            write_id: write_id_at(START, 4),
-            decision,
-        }),
-    );
+    replica.expect_commit(START, commit_record(second, "abcd", write_id_at(START, 4)));
     let write_id = write_id_at(START, 1);
     let moves = vec![(ShardIndex(1), spare(1))];
     let not_after = WallMillis(START);
@@ -1125,7 +1107,7 @@ fn audit_log_of_study_lifecycle_survives_erasure() {
         replica.reload();
     }
     replica.expect_rejection(START, GovernanceCommand::erase_deleted(study()).into());
-    [KEY, staged].into_iter().for_each(|name| {
+    [KEY, second].into_iter().for_each(|name| {
         expect_success(
             &mut replica,
             Command::Delete {
@@ -1186,7 +1168,7 @@ fn audit_log_of_study_lifecycle_survives_erasure() {
     // Replicas of different builds must write the same bytes for these commands.
     assert_eq!(
         replica.machine.digest().to_string(),
-        "c940c639d5c01554afaabf9824c8d805da84250648569bbb464785d20fba3db6"
+        "80c032e607b894cc8c66097b3f6d64e4ae0fd0e13a9911681c8b2c0d9a5484b1"
     );
 }
 
@@ -1273,7 +1255,6 @@ fn write_that_started_before_erasure_is_never_committed() {
     };
     for command in [
         Command::Commit(Box::new(commit_record(other_instance, "late", early))),
-        stage(other_instance, early),
         Command::Replace(Box::new(replace)),
     ] {
         let message = replica.expect_rejection(START + 2, command).to_string();

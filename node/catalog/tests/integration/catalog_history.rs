@@ -10,7 +10,6 @@ use pacsvault_model::{
         command::GovernanceCommand,
         history::RestorePoint,
         query::{ListScope, Page},
-        staged::{CommitDecision, Settle},
     },
     ids::{Collection, ObjectKey, ObjectScope, VersionNumber, WallMillis},
     policy::Policy,
@@ -18,7 +17,7 @@ use pacsvault_model::{
 };
 use proptest::prelude::*;
 
-use crate::catalog_support::{Replica, START, commit_record, encryption, key, stage, write_id_at};
+use crate::catalog_support::{Replica, START, commit_record, encryption, key, write_id_at};
 
 const KEYS: [&str; 8] = [
     "main/1.2/1.3/1.4",
@@ -169,25 +168,11 @@ fn apply_operation(replica: &mut Replica, time: u64, kind: u8, name: &str, rando
     let id = write_id_at(time, replica.index);
     let current = lookup(&replica.state, &key(name), None).unwrap();
     let commands = match (kind, current) {
-        (0..=3, _) => vec![Command::Commit(Box::new(commit_record(
+        (0..=4, _) => vec![Command::Commit(Box::new(commit_record(
             name,
             &"x".repeat(1 + random as usize % 5),
             id,
         )))],
-        (4, _) => {
-            let decision = CommitDecision::Confirm {
-                persisted: crate::catalog_support::ALL,
-                unreachable: 0,
-            };
-            vec![
-                stage(name, id),
-                Command::Settle(Settle {
-                    key: key(name),
-                    write_id: id,
-                    decision,
-                }),
-            ]
-        }
         (5, _) => vec![delete(name, None)],
         (6, current) => vec![delete(
             name,

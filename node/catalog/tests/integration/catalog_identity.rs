@@ -35,7 +35,7 @@ use pacsvault_model::{
 };
 use proptest::prelude::*;
 
-use crate::catalog_support::{Replica, START, commit_record, key, origin, stage, write_id_at};
+use crate::catalog_support::{Replica, START, commit_record, key, origin, write_id_at};
 
 const INSTANCE: &str = "1.9.1";
 const NOTE: &str = "1.9.100";
@@ -424,17 +424,6 @@ fn reason_of_a_rejection_determines_the_effect_of_storing_the_instance() {
             assert_eq!(!catalog.hidden(None).is_empty(), is_hidden, "{reason:?}");
         }
     }
-}
-
-#[test]
-fn rejected_instance_cannot_be_staged() {
-    let mut catalog = Catalog::new();
-    catalog.reject(RejectionReason::PatientSafety, None, INSTANCE);
-    let outcome = catalog.apply(stage(&instance_key(1), write_id_at(START, 1)));
-    assert!(
-        matches!(outcome, Outcome::Rejected(Rejection::InstanceRejected(_))),
-        "{outcome:?}"
-    );
 }
 
 #[test]

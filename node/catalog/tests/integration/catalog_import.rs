@@ -25,7 +25,7 @@ use pacsvault_model::{
 };
 
 use crate::catalog_support::{
-    ALL, Replica, START, commit_record, key, origin, stage, stripe, write_id_at,
+    ALL, Replica, START, commit_record, key, origin, stripe, write_id_at,
 };
 
 const KEYS: [&str; 3] = ["main/1/1/1", "main/1/1/2", "main/1/2/3"];
@@ -206,8 +206,6 @@ fn import_follows_the_rules_of_single_writes() {
     for setup in [
         vec![],
         vec![store(other)],
-        vec![stage(other, write_id_at(START, 50))],
-        vec![stage(KEYS[1], write_id_at(START, 50))],
         vec![reject(RejectionReason::PatientSafety)],
         vec![reject(RejectionReason::Quality)],
         vec![reject(RejectionReason::RetentionExpired)],
@@ -244,7 +242,6 @@ fn import_never_reuses_a_key_or_uid() {
         (vec![store(KEYS[1])], KEYS),
         (vec![store(KEYS[1]), delete(KEYS[1])], KEYS),
         (vec![store(same_uid)], KEYS),
-        (vec![stage(same_uid, write_id_at(START, 50))], KEYS),
         (vec![], [KEYS[0], KEYS[1], same_uid]),
     ] {
         let mut replica = replica_after(&setup);

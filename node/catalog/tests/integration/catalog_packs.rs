@@ -43,7 +43,7 @@ use crate::{
     catalog_support::{
         ALL, Replica, START, State,
         buckets::{CountingView, bucket, object},
-        commit_record, key, origin, profile, stage, stripe, volume, write_id_at,
+        commit_record, key, origin, profile, stripe, volume, write_id_at,
     },
 };
 
@@ -731,7 +731,6 @@ fn pack_cannot_release_another_write_with_the_same_id() {
     let mut replica = replica_with(2);
     let written = prepare_all(&mut replica);
     let write_id = written.commit.write_id;
-    replica.expect_rejection(START, stage("main/9/9/9", write_id));
     replica.expect_commit(START, commit_record("main/9/9/9", "other", write_id));
     assert_rejected(
         written.activate(&mut replica, VERIFIER),

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use pacsvault_catalog::{
-    Overlay, Survivors, approval, audit, erasure, jobs, objects, review,
+    Overlay, Survivors, approval, audit, erasure, jobs, objects, open_packs, review,
     rewind::{self, RecentShards, Restart, Rewind},
 };
 use pacsvault_model::{
@@ -31,7 +31,8 @@ use pacsvault_model::{
 use crate::catalog_support::{
     NODES, Replica, START,
     buckets::{bucket_command, expect_success, is_purged, put},
-    commit_record, entry, join, key, origin, stage, volume, write_id_at,
+    commit_member, commit_record, entry, join, key, open_pack, origin, pack_id, volume,
+    write_id_at,
 };
 
 /// Rewinds to `point`, which `entries` followed. Only four shards remain of each of the writes `found`,
@@ -219,16 +220,29 @@ fn audit_lines(replica: &Replica) -> Vec<String> {
 }
 
 #[test]
+fn pack_that_is_open_at_the_end_is_recovered() {
+    let later = vec![open_pack(&instance(1)), commit_member(&instance(1), 0)];
+    let listed_member = pack_id().member(0);
+    let (mut replica, _) = rewind_to(archive(), &[entry(START + 1, later)], &[listed_member]);
+    replica.reload();
+    assert!(
+        replica
+            .machine
+            .open_packs()
+            .values()
+            .next()
+            .unwrap()
+            .is_sealed
+    );
+    assert_eq!(listed(&replica), [(ReviewKind::Write, 1)]);
+    assert!(!open_packs::is_uncommitted(&replica.state, listed_member).unwrap());
+}
+
+#[test]
 fn acknowledged_writes_are_replayed_after_the_write_window() {
     let (mut replica, _) = undo(
         archive(),
-        vec![
-            store(0),
-            store(1),
-            store(1),
-            store(99),
-            stage(&instance(2), write_id(2)),
-        ],
+        vec![store(0), store(1), store(1), store(99), store(2)],
     );
     assert_eq!(listed(&replica), [(ReviewKind::Write, 2)]);
     assert!(review::is_pinned(&replica.state, write_id(1)).unwrap());

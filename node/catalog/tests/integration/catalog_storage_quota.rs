@@ -7,7 +7,6 @@ use pacsvault_model::{
         Command, CommitRecord, Outcome, Rejection, View,
         buckets::{Put, parts_prefix},
         command::GovernanceCommand,
-        staged::{CommitDecision, Settle},
     },
     documents::{CORRECTION, DELETE_MARKER, SCRATCH},
     ids::{ObjectScope, VersionNumber},
@@ -21,7 +20,7 @@ use crate::{
     catalog_support::{
         ALL, Replica, START,
         buckets::{bucket, bucket_command, expect_success, object, with_bucket},
-        commit_record, key, stage, stripe, write_id_at,
+        commit_record, key, stripe, write_id_at,
     },
 };
 
@@ -29,10 +28,6 @@ const DAY_MS: u64 = 86_400_000;
 const DICOM: &str = "application/dicom";
 const INSTANCE: &str = "main/1/1/1";
 const OTHER_INSTANCE: &str = "main/1/1/2";
-const CONFIRM: CommitDecision = CommitDecision::Confirm {
-    persisted: ALL,
-    unreachable: 0,
-};
 
 fn set_limit(replica: &mut Replica, hard_quota_bytes: u64) {
     let mut policy = replica.machine.policy().message().clone();
@@ -86,14 +81,6 @@ fn put_part(part: u32, size: usize, number: u64) -> Command {
 
 fn put_object(size: usize, number: u64, upload: Option<v1::UploadRecord>) -> Command {
     put(record(&object("a"), size, number, "text/plain"), upload)
-}
-
-fn settle(name: &str, number: u64, decision: CommitDecision) -> Command {
-    Command::Settle(Settle {
-        key: key(name),
-        write_id: write_id_at(START, number),
-        decision,
-    })
 }
 
 fn delete(name: &str, version: Option<u32>) -> Command {
@@ -151,7 +138,6 @@ pub fn check_tenant_usage(view: &dyn View, scopes: &[ObjectScope]) {
 fn hard_limit_applies_exactly_to_every_kind_of_write() {
     for (command, size_bytes) in [
         (commit(INSTANCE, 5, 1), 5),
-        (stage(INSTANCE, write_id_at(START, 1)), 4),
         (put_object(5, 1, None), 5),
         (put_part(1, 5, 1), 5),
         (put_object(5, 1, Some(upload())), 5),
@@ -229,26 +215,6 @@ fn deleted_data_counts_until_it_is_purged() {
 }
 
 #[test]
-fn staged_commit_keeps_its_reservation() {
-    for completion in [
-        settle(INSTANCE, 1, CONFIRM),
-        Command::Commit(Box::new(commit_record(
-            INSTANCE,
-            "abcd",
-            write_id_at(START, 1),
-        ))),
-    ] {
-        let mut replica = replica_with_limit(4);
-        expect_success(&mut replica, stage(INSTANCE, write_id_at(START, 1)));
-        replica.reload();
-        expect_exceeded(&mut replica, commit(OTHER_INSTANCE, 1, 2));
-        set_limit(&mut replica, 1);
-        expect_success(&mut replica, completion);
-        assert_eq!(usage(&replica.state, None).stored_bytes, 4);
-    }
-}
-
-#[test]
 fn upload_that_fills_the_quota_can_be_completed() {
     let mut replica = replica_with_limit(10);
     for command in [
@@ -293,8 +259,7 @@ fn months_summarize_one_sample_per_day() {
 fn history_command(kind: u8, name: &str, size: usize, number: u64) -> Command {
     let version = u32::try_from(size % 3).unwrap();
     match kind {
-        0 | 1 => commit(name, size, number),
-        2 => stage(name, write_id_at(START, number)),
+        0..=2 => commit(name, size, number),
         3 => put_object(size, number, None),
         4 => put_part(1 + version, size, number),
         5 => put_object(size, number, Some(upload())),
@@ -322,14 +287,7 @@ proptest! {
         let mut replica = replica_with_limit(limit_bytes);
         for ((kind, is_other, size), number) in steps.into_iter().zip(1_000..) {
             let name = if is_other { OTHER_INSTANCE } else { INSTANCE };
-            let decision = if size % 2 == 0 { CONFIRM } else { CommitDecision::Abort };
-            // A staged commit stays pending while the next command is applied.
-            let commands = vec![
-                history_command(kind, name, size, number),
-                settle(INSTANCE, number - 1, decision),
-                settle(OTHER_INSTANCE, number - 1, decision),
-            ];
-            replica.apply(START, commands);
+            replica.apply_one(START, history_command(kind, name, size, number));
             check_tenant_usage(&replica.state, &[study(), bucket()]);
             prop_assert!(usage(&replica.state, None).stored_bytes <= limit_bytes);
         }

@@ -65,7 +65,10 @@ pub async fn plan_job(
     context
         .record(context.describe_access("explain", [scope.clone()]))
         .await?;
-    context.node.wait_for_acknowledged_writes().await?;
+    context
+        .node
+        .wait_for_acknowledged_writes(Some(&scope))
+        .await?;
     let plan = match as_of {
         Some(time) => restore::plan(context.node, scope, WallMillis(time), request).await?,
         None if is_lost => plan_lost(context, scope.tenant).await?,

@@ -16,7 +16,7 @@ use pacsvault_model::{
     },
     ids::{Date, ObjectScope, Tenant, Uid, WallMillis},
     wire::{
-        InvalidField, parse, parse_optional_text, required,
+        InvalidField, Proposal, parse, parse_optional_text, required,
         v1::{self, JobKind, JobState, job_task},
     },
 };
@@ -190,8 +190,10 @@ impl Runner {
             })
             .into()
         };
-        let commands = positions.into_iter().map(to_command).collect();
-        self.node.replica()?.propose_own_local(commands).await
+        let replica = self.node.replica()?;
+        let proposal = Proposal::new(replica.origin(), positions.into_iter().map(to_command));
+        let submit = |proposal| replica.propose_local(proposal);
+        replica.submit_after_packs(proposal, submit).await
     }
 
     /// Executes a prefix of `steps`. Returns a report if the first one was rejected.

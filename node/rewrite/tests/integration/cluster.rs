@@ -213,7 +213,6 @@ impl TestCluster {
         };
         let mut options = Options::new(principal.clone(), vec![seed]);
         options.keys = keys();
-        options.staging_latency_threshold = Duration::MAX;
         Coordinator::new(
             options,
             self.env.clone(),

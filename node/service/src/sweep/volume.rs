@@ -7,7 +7,7 @@
 //! - The catalog has purged its version. This is the authority that [`crate::gc`] uses.
 //! - Its write was never committed and started before the erasure, for example because it was a
 //!   duplicate. The catalog rejects such a write from the erasure on, and it rejects an erasure
-//!   while a commit to the study is staged. The write can therefore never be acknowledged.
+//!   while the study has an open pack. The write can therefore never be acknowledged.
 //!
 //! Both conditions are permanent, so one linearizable read at the start is enough. The catalog
 //! may be forged, so the shard must also have spent the recovery window in [`crate::released`].

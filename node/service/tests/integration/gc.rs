@@ -250,14 +250,11 @@ async fn only_deleted_versions_and_expired_orphans_are_collected() {
 }
 
 #[tokio::test]
-async fn staged_write_is_kept_after_write_window() {
+async fn member_of_an_open_pack_is_kept_after_write_window() {
     let local = local_volume();
     let (replica, fixture) = start_member(1, &local).await;
-    store_shard(&local, write_id_at(START, 1)).await;
-    replica.apply(
-        START,
-        vec![catalog::stage("main/1.2/1.3/1.4", write_id_at(START, 1))],
-    );
+    store_shard(&local, catalog::pack_id().member(1)).await;
+    replica.apply(START, vec![catalog::open_pack("main/1.2/1.3/1.4")]);
     replica.apply(START + 2 * WRITE_WINDOW_MILLIS, Vec::new());
     assert_eq!(
         fixture

@@ -17,6 +17,7 @@ use pacsvault_model::{
     catalog::{
         Command, CommitRecord, CommittedVersion, Outcome, Rejection, Replace,
         command::{Rewrap, WrappedItem},
+        open_pack::OpenPackCommand,
         query::{OutdatedItem, OutdatedPage},
     },
     encryption::generation,
@@ -47,6 +48,8 @@ use parking_lot::{Mutex, MutexGuard};
 
 /// The number of nodes in the cluster.
 pub const NODES: u8 = 6;
+/// The log index at which every pack is opened.
+pub const OPENED_AT: LogIndex = LogIndex(5);
 
 /// A scripted response to one catalog request.
 #[derive(Clone)]
@@ -198,7 +201,6 @@ impl TestCluster {
         options.shard_deadline = Duration::from_millis(400);
         options.shard_hedge_delay = Duration::from_millis(30);
         options.keys = Keys::fixed(Keyring::initial(ClusterId([1; 16]), &RootKey::new([7; 32])));
-        options.staging_latency_threshold = Duration::MAX;
         configure(&mut options);
         Coordinator::new(
             options,
@@ -483,7 +485,11 @@ impl TestCluster {
             Request::Propose(proposal) => {
                 self.state().proposed.extend(proposal.iter().cloned());
                 let outcomes = proposal.iter().cloned().map(|command| match command {
-                    Command::Stage(stage) => self.commit(stage.commit),
+                    Command::OpenPack(command) => match *command {
+                        OpenPackCommand::Open(_) => Outcome::Opened(OPENED_AT),
+                        OpenPackCommand::Commit { commit, .. } => self.commit(commit),
+                        OpenPackCommand::Seal(_) | OpenPackCommand::Close(..) => Outcome::Done,
+                    },
                     Command::Commit(commit) => self.commit(*commit),
                     Command::Replace(replace) => self.replace(*replace),
                     Command::Rewrap(rewrap) => self.rewrap(&rewrap),

@@ -12,11 +12,11 @@ use pacsvault_model::{
         expunge::{Expunge, ExpungeReason},
         history::RestorePoint,
         identity::{ConflictId, IdentityChange, IdentityCommand, InstanceRejection},
+        open_pack::{OpenPackCommand, OpenPackId, Opening},
         recovery::RecoveryStep,
         removal::{Removal, RemovalMode},
         reports::Report,
         shares::Share,
-        staged::{CommitDecision, Settle, Stage},
         tiering::TierTransition,
     },
     config::ConfigChange,
@@ -111,15 +111,17 @@ fn object_commands() -> Vec<Sample> {
             options: v1::PutOptions::default(),
         }))
     };
-    let stage = Stage {
-        commit: commit.clone(),
+    let id = OpenPackId::containing(WRITE_ID);
+    let open = OpenPackCommand::Open(Opening {
+        id,
+        template: commit.clone(),
         epochs: Vec::new(),
+    });
+    let member = OpenPackCommand::Commit {
+        commit: commit.clone(),
+        unreachable: 0,
     };
-    let settle = Settle {
-        key: instance(),
-        write_id: WRITE_ID,
-        decision: CommitDecision::Abort,
-    };
+    let close = OpenPackCommand::Close(ObjectScope::containing(&instance()), id);
     let delete = |key| Command::Delete { key, version: None };
     let replace = Replace {
         commit: commit.clone(),
@@ -138,8 +140,10 @@ fn object_commands() -> Vec<Sample> {
     };
     vec![
         ("`commit`", Command::Commit(Box::new(commit))),
-        ("`stage`", Command::Stage(Box::new(stage))),
-        ("`settle`", Command::Settle(settle)),
+        ("`open_pack` (open)", open.into()),
+        ("`open_pack` (commit)", member.into()),
+        ("`open_pack` (seal)", OpenPackCommand::Seal(id).into()),
+        ("`open_pack` (close)", close.into()),
         ("`put`", put("")),
         ("`put` (delete marker)", put(DELETE_MARKER)),
         ("`delete` (instance)", delete(instance())),

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use pacsvault_catalog::{Machine, Overlay};
 use pacsvault_model::batch::{Batch, Change};
 use pacsvault_model::catalog::command::JoinNode;
-use pacsvault_model::catalog::staged::Stage;
+use pacsvault_model::catalog::open_pack::{OpenPackCommand, OpenPackId, Opening};
 use pacsvault_model::catalog::{
     Command, CommitRecord, CommittedVersion, Error, Outcome, Rejection, StripeRecord,
 };
@@ -217,12 +217,28 @@ pub fn join(number: u8) -> JoinNode {
     }
 }
 
-/// Returns a command that stages a commit of one fully redundant stripe.
-pub fn stage(name: &str, id: WriteId) -> Command {
-    Command::Stage(Box::new(Stage {
-        commit: commit_record(name, "abcd", id),
+/// Returns the ID of the pack that [`open_pack`] opens.
+pub fn pack_id() -> OpenPackId {
+    OpenPackId::containing(write_id_at(START, 0xAB_0000))
+}
+
+/// Returns a command that opens a pack in the study of the instance `name`.
+pub fn open_pack(name: &str) -> Command {
+    let opening = Opening {
+        id: pack_id(),
+        template: commit_record(name, "abcd", write_id_at(START, 1)),
         epochs: vec![1; NODES.into()],
-    }))
+    };
+    OpenPackCommand::Open(opening).into()
+}
+
+/// Returns a command that commits a fully redundant member of that pack.
+pub fn commit_member(name: &str, number: u8) -> Command {
+    OpenPackCommand::Commit {
+        commit: commit_record(name, "abcd", pack_id().member(number)),
+        unreachable: 0,
+    }
+    .into()
 }
 
 /// Returns the command that initializes the cluster.

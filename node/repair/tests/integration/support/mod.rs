@@ -19,7 +19,7 @@ use pacsvault_catalog::objects;
 use pacsvault_consensus::{Replica, Status};
 use pacsvault_model::{
     catalog::{
-        CommittedVersion, Outcome, StripeRecord, View, erasure::ErasurePoint, staged::StagedCommits,
+        CommittedVersion, Outcome, StripeRecord, View, erasure::ErasurePoint, open_pack::OpenPacks,
     },
     codec::Coder,
     config::{ClusterConfig, HealingConfig},
@@ -604,8 +604,8 @@ impl Replica for FakeReplica {
         self.config.clone()
     }
 
-    fn staged(&self) -> StagedCommits {
-        self.cluster.catalog().machine.staged()
+    fn open_packs(&self) -> OpenPacks {
+        self.cluster.catalog().machine.open_packs()
     }
 
     fn view(&self) -> Arc<dyn View> {

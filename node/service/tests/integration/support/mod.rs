@@ -19,7 +19,7 @@ use catalog::START;
 use pacsvault_consensus::{Replica, Status, history::History};
 use pacsvault_model::{
     catalog::erasure::ErasurePoint,
-    catalog::{Command, Outcome, View, staged::StagedCommits},
+    catalog::{Command, Outcome, View, open_pack::OpenPacks},
     config::ClusterConfig,
     ids::{ClusterId, Digest, Incarnation, LogIndex, NodeId, NodeName, Term, VolumeId, WallMillis},
     layout::{Layout, Roles},
@@ -213,8 +213,8 @@ impl Replica for FakeReplica {
         self.config.lock().clone()
     }
 
-    fn staged(&self) -> StagedCommits {
-        self.catalog.lock().machine.staged()
+    fn open_packs(&self) -> OpenPacks {
+        self.catalog.lock().machine.open_packs()
     }
 
     fn view(&self) -> Arc<dyn View> {
