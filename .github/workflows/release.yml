@@ -18,7 +18,7 @@ jobs:
     timeout-minutes: 180
     container:
       # The binaries need the C library of the system that builds them, or a newer one.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests start systemd and Docker in their own namespaces.
       options: --privileged --init
     steps:

@@ -21,15 +21,14 @@ pub fn claim(target: &Path, checkout: &Path) -> io::Result<()> {
     }
     fs::create_dir_all(target)?;
     for profile in fs::read_dir(target)? {
-        let Ok(fingerprints) = fs::read_dir(profile?.path().join(".fingerprint")) else {
+        let Ok(packages) = fs::read_dir(profile?.path().join("build")) else {
             continue;
         };
-        for fingerprint in fingerprints {
-            let fingerprint = fingerprint?;
-            let name = fingerprint.file_name();
-            let name = name.to_string_lossy();
-            if name.starts_with("pacsvault-") || name.starts_with("xtask-") {
-                fs::remove_dir_all(fingerprint.path())?;
+        for package in packages {
+            let package = package?;
+            let name = package.file_name();
+            if name == "xtask" || name.to_string_lossy().starts_with("pacsvault-") {
+                fs::remove_dir_all(package.path())?;
             }
         }
     }
@@ -43,10 +42,8 @@ mod tests {
     #[test]
     fn another_checkout_invalidates_only_workspace_crates() -> io::Result<()> {
         let target = tempfile::tempdir()?;
-        let own_crate = target
-            .path()
-            .join("debug/.fingerprint/pacsvault-model-0123");
-        let dependency = target.path().join("debug/.fingerprint/tokio-0123");
+        let own_crate = target.path().join("debug/build/pacsvault-model/0123");
+        let dependency = target.path().join("debug/build/tokio/0123");
         claim(target.path(), Path::new("/first"))?;
         fs::create_dir_all(&own_crate)?;
         fs::create_dir_all(&dependency)?;

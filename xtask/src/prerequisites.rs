@@ -309,7 +309,7 @@ pub const FOR_TESTS: &[Prerequisite] = &[
         name: "axe-core",
         probe: r#"test -f "$PACSVAULT_TEST_AXE""#,
         source: Source::Npm {
-            package: "axe-core@4.14.1",
+            package: "axe-core@4.14.2",
         },
         tests: CHROMIUM.tests,
     },

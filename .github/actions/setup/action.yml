@@ -10,6 +10,9 @@ runs:
         rustup component add clippy rustfmt
         apt-get update
         apt-get install --yes --no-install-recommends dpkg-dev e2fsprogs iproute2 procps python3-venv systemd
+    - uses: actions/setup-node@v6
+      with:
+        node-version: 26
     - uses: mamba-org/setup-micromamba@v2
       with:
         init-shell: none

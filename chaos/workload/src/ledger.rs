@@ -108,11 +108,11 @@ impl Ledger {
     }
 
     fn ends_within_line(&self) -> Result<bool> {
-        let mut last = [b'\n'];
+        let mut last = *b"\n";
         if let Some(offset) = self.file.metadata()?.len().checked_sub(1) {
             self.file.read_exact_at(&mut last, offset)?;
         }
-        Ok(last != [b'\n'])
+        Ok(last != *b"\n")
     }
 }
 

@@ -19,7 +19,7 @@ const UNIQUE_BYTES: usize = 16;
 
 static TEXTURE: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let mut texture = incompressible("texture", TEXTURE_BYTES);
-    for run in texture.chunks_exact_mut(RUN_BYTES) {
+    for run in texture.as_chunks_mut::<RUN_BYTES>().0 {
         if run[1] < BACKGROUND_SHARE {
             run.fill(0);
             continue;

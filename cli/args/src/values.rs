@@ -134,7 +134,7 @@ pub(crate) fn parse_past_time(text: &str) -> Result<WallMillis, String> {
         text.trim_end_matches(" UTC")
             .parse::<DateTime>()
             .ok()?
-            .to_zoned(TimeZone::UTC)
+            .to_zoned_datetime(TimeZone::UTC)
             .ok()
     };
     let ago = || {

@@ -24,7 +24,7 @@ use pacsvault_model::{
     ids::{self, ObjectKey, ProfileName, StudyItem, Uid},
 };
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 /// The number of offsets into a writer's random buffer at which the content of an object can start.
 const CONTENT_OFFSET_COUNT: usize = 64 << 10;
@@ -104,7 +104,7 @@ impl Budget {
         before_deadline
             && self
                 .remaining
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |remaining| {
+                .try_update(Ordering::Relaxed, Ordering::Relaxed, |remaining| {
                     remaining.checked_sub(1)
                 })
                 .is_ok()

@@ -157,7 +157,7 @@ impl FakeCluster {
                 if get.id.stripe.0 > 0
                     && self
                         .read_failures_left
-                        .fetch_update(Ordering::SeqCst, Ordering::SeqCst, decrement)
+                        .try_update(Ordering::SeqCst, Ordering::SeqCst, decrement)
                         .is_ok()
                 {
                     return Err(RequestError::new(
@@ -227,7 +227,7 @@ impl Peer for InProcessPeer {
             && self
                 .0
                 .lookups_until_deleted
-                .fetch_update(Ordering::SeqCst, Ordering::SeqCst, decrement)
+                .try_update(Ordering::SeqCst, Ordering::SeqCst, decrement)
                 .is_err();
         let not_found = Ok(Reply::Lookup(LookupResult {
             committed: None,

@@ -76,7 +76,7 @@ pub fn ignore_file_size_signal() {
 
 /// Tells systemd, if it has started this process, that the startup has succeeded.
 pub fn notify_ready() {
-    if let Err(error) = sd_notify::notify(false, &[sd_notify::NotifyState::Ready]) {
+    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
         tracing::warn!(%error, "cannot notify systemd");
     }
 }

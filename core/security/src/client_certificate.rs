@@ -48,7 +48,7 @@ mod tests {
         params
             .distinguished_name
             .push(DnType::CommonName, common_name);
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         names(params.self_signed(&key).expect("a certificate").der())
     }
 

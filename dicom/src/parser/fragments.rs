@@ -205,7 +205,9 @@ impl FragmentScanner {
             |bytes: &[u8]| u64::from(u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]));
         let starts: HashSet<u64> = self
             .offset_table
-            .chunks_exact(4)
+            .as_chunks::<4>()
+            .0
+            .iter()
             .map(|bytes| first_fragment_offset + decode_offset(bytes))
             .collect();
         let mut frames: Vec<Frame> = Vec::new();

@@ -41,6 +41,7 @@ pub async fn list_buckets(
         .unwrap_or(usize::MAX)
         .max(1);
     let to_entry = |record: &v1::BucketRecord| dto::Bucket {
+        bucket_arn: None,
         bucket_region: Some(region.to_owned()),
         creation_date: Some(timestamp(record.created_millis)),
         name: Some(record.name.clone()),
@@ -79,6 +80,7 @@ pub async fn create_bucket(
             Err(s3_error!(BucketAlreadyOwnedByYou))
         }
         result => result.map(|()| dto::CreateBucketOutput {
+            bucket_arn: None,
             location: Some(format!("/{}", input.bucket)),
         }),
     }

@@ -83,7 +83,9 @@ fn find_file_field(form: &[u8]) -> Option<(usize, String)> {
 /// This runs before the request is authenticated or charged for memory, so the fields are limited
 /// to [`FIELDS_BYTES_MAX`] both before and after the replacement.
 pub async fn with_file_name(request: Request) -> S3Result<Request> {
-    let (head, body) = request.into_parts();
+    let (mut head, body) = request.into_parts();
+    // `s3s` would derive the size of the file from this header, but the replacement changes the length.
+    head.headers.remove(header::CONTENT_LENGTH);
     let mut chunks = coalesce(body);
     let first = chunks
         .try_next()

@@ -360,7 +360,7 @@ pub async fn delete_objects(
         .await
     {
         match outcome {
-            Ok(object) => deleted.extend(Some(object).filter(|_| input.delete.quiet != Some(true))),
+            Ok(object) => deleted.extend((input.delete.quiet != Some(true)).then_some(object)),
             Err(error) => errors.push(error),
         }
     }

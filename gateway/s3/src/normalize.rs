@@ -1,9 +1,8 @@
-//! Accepts two harmless variations that `s3s` rejects: a region name with characters such as
-//! uppercase letters, and an `Expires` header that is not a date.
+//! Accepts a region name that `s3s` rejects, such as one with uppercase letters.
 //!
-//! The signature can cover both values, and `s3s` has no hook between verifying a request and
-//! parsing it. This module therefore verifies the signature of such a request, replaces the values,
-//! and signs the result with the same access key (`SPEC: AWS Signature Version 4`).
+//! The signature covers the region, and `s3s` has no hook between verifying a request and parsing it.
+//! This module therefore verifies the signature of such a request, replaces the region, and signs the
+//! result with the same access key (`SPEC: AWS Signature Version 4`).
 //!
 //! # Invariants
 //!
@@ -15,14 +14,9 @@
 use std::borrow::Cow;
 
 use aws_lc_rs::{constant_time, digest, hmac};
-use http::{HeaderValue, header, request::Parts};
+use http::{header, request::Parts};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
-use s3s::{
-    S3Result,
-    auth::S3Auth,
-    dto::{Timestamp, TimestampFormat},
-    region::Region,
-};
+use s3s::{S3Result, auth::S3Auth, region::Region};
 
 use crate::{
     auth::{AccessKeyCache, query_parameter},
@@ -32,8 +26,6 @@ use crate::{
 
 /// The region of a new signature. No operation depends on it.
 const REGION: &str = "us-east-1";
-/// An `Expires` value that is not a date means "already expired" (`SPEC: RFC 9111 §5.3`).
-const EXPIRED: &str = "Thu, 01 Jan 1970 00:00:00 GMT";
 const ESCAPED_IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
@@ -41,27 +33,17 @@ const ESCAPED_IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'~');
 const ESCAPED_IN_PATH: &AsciiSet = &ESCAPED_IN_QUERY.remove(b'/');
 
-/// Replaces the values in `request` that `s3s` would reject.
+/// Replaces the region of `request` if `s3s` would reject it.
 pub async fn apply(
     request: &mut Parts,
     signature: &Signature,
     access_keys: &AccessKeyCache,
 ) -> S3Result<()> {
-    let fields = signature.fields_v4();
-    let signs_expires = fields.is_some_and(|fields| {
-        fields
-            .signed_headers
-            .split(';')
-            .any(|name| name == "expires")
-    });
-    if !signs_expires {
-        replace_invalid_expires(request);
-    }
-    let Some((fields, id)) = fields.zip(signature.access_key_id()) else {
+    let Some((fields, id)) = signature.fields_v4().zip(signature.access_key_id()) else {
         return Ok(());
     };
     let region = fields.credential.split('/').nth(2).unwrap_or_default();
-    let is_acceptable = Region::new(region.into()).is_ok() && !has_invalid_expires(request);
+    let is_acceptable = Region::new(region.into()).is_ok();
     let has_signed_chunks = header_text(request, "x-amz-content-sha256")
         .is_some_and(|payload| payload.starts_with("STREAMING-AWS4-"));
     if is_acceptable || has_signed_chunks {
@@ -78,26 +60,12 @@ fn header_text<'a>(request: &'a Parts, name: &str) -> Option<&'a str> {
     request.headers.get(name)?.to_str().ok()
 }
 
-fn has_invalid_expires(request: &Parts) -> bool {
-    header_text(request, "expires")
-        .is_some_and(|text| Timestamp::parse(TimestampFormat::HttpDate, text).is_err())
-}
-
-fn replace_invalid_expires(request: &mut Parts) {
-    if has_invalid_expires(request) {
-        request
-            .headers
-            .insert(header::EXPIRES, HeaderValue::from_static(EXPIRED));
-    }
-}
-
 /// Returns the normalized request with a new signature, or `None` if its signature is not valid.
 fn sign_normalized(request: &Parts, fields: &FieldsV4, secret: &str) -> Option<Parts> {
     let expected = compute_signature(request, fields, secret)?;
     constant_time::verify_slices_are_equal(expected.as_bytes(), fields.signature.as_bytes())
         .ok()?;
     let mut request = request.clone();
-    replace_invalid_expires(&mut request);
     let mut credential: Vec<&str> = fields.credential.split('/').collect();
     *credential.get_mut(2)? = REGION;
     let fields = FieldsV4 {

@@ -139,9 +139,7 @@ async fn prepare_response(
         content_encoding: header("content-encoding"),
         content_language: header("content-language"),
         content_type: header("content-type").or_else(|| Some("binary/octet-stream".to_owned())),
-        expires: header("expires")
-            .and_then(|millis| millis.parse().ok())
-            .map(timestamp),
+        expires: header("expires"),
         metadata: Some(metadata.user_metadata.clone().into_iter().collect()),
         checksum_type: checksum
             .and(metadata.checksum.as_ref())

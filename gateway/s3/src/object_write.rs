@@ -93,13 +93,7 @@ macro_rules! object_options {
                 ),
                 ("content-language", $input.content_language.clone()),
                 ("content-type", $input.content_type.clone()),
-                (
-                    "expires",
-                    $input
-                        .expires
-                        .as_ref()
-                        .map(|date| $crate::values::millis(date).to_string()),
-                ),
+                ("expires", $input.expires.clone()),
             ],
             metadata: $input.metadata.clone(),
             tagging: $input.tagging.clone(),

@@ -47,8 +47,7 @@ use crate::{
     version_order,
 };
 
-/// The maximum size of the file in a POST form. `s3s` buffers the file in memory before it
-/// authenticates the request.
+/// The maximum size of the file in a POST form. `s3s` buffers the file in memory.
 const FORM_FILE_BYTES_MAX: u64 = 64 << 20;
 /// The maximum size of an XML body. A list of 10,000 parts with checksums takes about 2 MiB.
 const XML_BYTES_MAX: usize = 4 << 20;
@@ -69,7 +68,6 @@ pub struct S3Settings {
 /// The state that all S3 requests share.
 struct S3Server {
     client: Client,
-    service: S3Service,
     access_keys: AccessKeyCache,
     domains: Domains,
     config: watch::Receiver<Arc<ClusterConfig>>,
@@ -107,11 +105,10 @@ impl S3Server {
         request
             .extensions_mut()
             .insert(Endpoint::from_address(address));
-        let is_form = matches!(*signature, Signature::Form);
         let (mut head, body) = request.into_parts();
         let response = match normalize::apply(&mut head, &signature, &self.access_keys).await {
             Ok(()) => {
-                self.dispatch(Request::from_parts(head, body), is_form)
+                self.dispatch(Request::from_parts(head, body), &signature)
                     .await?
             }
             Err(error) => error_response(error),
@@ -123,14 +120,15 @@ impl S3Server {
                     Some(subject) => report(Reason::InvalidSignature, &subject),
                     None => report(Reason::UnknownIdentity, ""),
                 },
-                None if is_form => report(Reason::InvalidSignature, ""),
+                None if signature.is_form() => report(Reason::InvalidSignature, ""),
                 None => {}
             }
         }
         Ok(response)
     }
 
-    async fn dispatch(&self, request: Request, is_form: bool) -> S3Result<Response> {
+    async fn dispatch(&self, request: Request, signature: &Signature) -> S3Result<Response> {
+        let is_form = signature.is_form();
         let request = if is_form {
             compat::with_file_name(request).await?
         } else {
@@ -140,7 +138,7 @@ impl S3Server {
         let (mut request, body) = memory::with_charged_body(request, is_form);
         let (keep_alive, responder) = keep_alive::channel();
         request.extensions_mut().insert(keep_alive);
-        let service = self.service.clone();
+        let service = self.service(signature);
         let response = TraceContext::current().attach(async move {
             match service.call(request.map(s3s::Body::http_body_unsync)).await {
                 Ok(response) => response.map(axum::body::Body::new),
@@ -152,6 +150,30 @@ impl S3Server {
             .await;
         body.check()?;
         version_order::apply(response).await
+    }
+
+    /// Returns the `s3s` service for one request, because the headers that it must accept depend on
+    /// the signature.
+    fn service(&self, signature: &Signature) -> S3Service {
+        let mut limits = S3Config::default();
+        limits.post_object_max_file_size = FORM_FILE_BYTES_MAX;
+        limits.xml_max_body_size = XML_BYTES_MAX;
+        limits.form_max_fields_size = compat::FORM_BUFFER_BYTES_MAX;
+        // The gateway checks these itself, with its own settings and errors.
+        limits.put_object_max_size = None;
+        limits.enable_sig_v2 = true;
+        limits.unsigned_amz_header_allowlist = signature.unlisted_headers();
+        // Signature Version 2 does not cover the `x-id` parameter, so it must not select the operation.
+        limits.operation_id_routing = false;
+        let mut builder = S3ServiceBuilder::new(Operations {
+            client: self.client.clone(),
+            config: self.config.clone(),
+        });
+        builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(limits))));
+        builder.set_auth(self.access_keys.clone());
+        builder.set_access(self.access_keys.clone());
+        builder.set_host(self.domains.clone());
+        builder.build()
     }
 }
 
@@ -168,22 +190,8 @@ pub async fn serve(
 ) -> anyhow::Result<()> {
     let access_keys = AccessKeyCache::new(client.clone());
     let domains = Domains(config.clone());
-    let mut limits = S3Config::default();
-    limits.post_object_max_file_size = FORM_FILE_BYTES_MAX;
-    limits.xml_max_body_size = XML_BYTES_MAX;
-    limits.form_max_fields_size = compat::FORM_BUFFER_BYTES_MAX;
-    let mut builder = S3ServiceBuilder::new(Operations {
-        client: client.clone(),
-        config: config.clone(),
-    });
-    builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(limits))));
-    builder.set_auth(access_keys.clone());
-    builder.set_access(access_keys.clone());
-    builder.set_host(domains.clone());
-    let service = builder.build();
     let server = Arc::new(S3Server {
         client,
-        service,
         access_keys,
         domains,
         config,

@@ -67,6 +67,8 @@ const SIGNING_PARAMETER_PREFIXES: [&str; 9] = [
     "x-amz-signature",
     "x-amz-signedheaders",
 ];
+/// The `x-amz-*` headers that a signature need not cover.
+const UNSIGNED_HEADERS: [&str; 2] = ["x-amz-content-sha256", "x-amz-user-agent"];
 /// The operations that accept Signature Version 2. The other operations are selected by query
 /// parameters that this signature does not cover.
 const SIGNATURE_V2_OPERATIONS: [&str; 19] = [
@@ -187,6 +189,10 @@ impl Signature {
         }
     }
 
+    pub(crate) fn is_form(&self) -> bool {
+        matches!(self, Self::Form)
+    }
+
     pub(crate) fn is_version_2(&self) -> bool {
         matches!(self, Self::Request(signature) if matches!(signature.version, Version::V2))
     }
@@ -218,6 +224,16 @@ impl Signature {
         if let Self::Request(signature) = self {
             headers.extend(signature.query_headers.clone());
         }
+    }
+
+    /// Returns the `x-amz-*` headers that the list of signed headers may omit. They include those that
+    /// [`Self::apply_query_headers`] adds, which are signed as part of the query.
+    pub(crate) fn unlisted_headers(&self) -> Vec<String> {
+        let mut names = Vec::from(UNSIGNED_HEADERS.map(String::from));
+        if let Self::Request(signature) = self {
+            names.extend(signature.query_headers.keys().map(HeaderName::to_string));
+        }
+        names
     }
 
     /// Checks that `s3s` verified the signature that this parser found, and that it authorizes the
@@ -471,7 +487,7 @@ fn check_signed_headers(
 /// browser SDKs add after signing, has no effect on the operation.
 fn check_coverage(headers: &HeaderMap, is_signed: impl Fn(&str) -> bool) -> S3Result<()> {
     for name in headers.keys().map(HeaderName::as_str) {
-        let is_exempt = matches!(name, "x-amz-content-sha256" | "x-amz-user-agent");
+        let is_exempt = UNSIGNED_HEADERS.contains(&name);
         if name.starts_with("x-amz-") && !is_exempt && !is_signed(name) {
             return Err(unsigned_header(name));
         }

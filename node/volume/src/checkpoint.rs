@@ -111,7 +111,7 @@ impl Changes {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = Change> {
-        self.0.chunks_exact(CHANGE_BYTES).map(|bytes| {
+        self.0.as_chunks::<CHANGE_BYTES>().0.iter().map(|bytes| {
             let mut key = [0; 21];
             let mut location = [0; 10];
             key.copy_from_slice(&bytes[..21]);

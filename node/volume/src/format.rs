@@ -655,18 +655,22 @@ impl Tombstone {
 
     /// Decodes the payload of a tombstone record.
     pub fn decode_all(payload: &[u8]) -> impl Iterator<Item = Self> {
-        payload.chunks_exact(TOMBSTONE_BYTES).map(|bytes| {
-            let reader = FieldReader(bytes);
-            Self {
-                id: ShardId {
-                    write_id: WriteId(reader.bytes(0)),
-                    stripe: StripeIndex(reader.u32(16)),
-                    shard: ShardIndex(bytes[20]),
-                },
-                sequence: reader.u64(24),
-                offset: reader.u64(32),
-            }
-        })
+        payload
+            .as_chunks::<TOMBSTONE_BYTES>()
+            .0
+            .iter()
+            .map(|bytes| {
+                let reader = FieldReader(bytes);
+                Self {
+                    id: ShardId {
+                        write_id: WriteId(reader.bytes(0)),
+                        stripe: StripeIndex(reader.u32(16)),
+                        shard: ShardIndex(bytes[20]),
+                    },
+                    sequence: reader.u64(24),
+                    offset: reader.u64(32),
+                }
+            })
     }
 }
 
@@ -682,6 +686,8 @@ pub fn encode_voids(voids: &[(u64, u64)]) -> Vec<u8> {
 /// Decodes the payload of a mark into the segment and offset of each void record.
 pub fn decode_voids(payload: &[u8]) -> impl Iterator<Item = (u64, u64)> {
     payload
-        .chunks_exact(VOID_BYTES)
+        .as_chunks::<VOID_BYTES>()
+        .0
+        .iter()
         .map(|bytes| (FieldReader(bytes).u64(0), FieldReader(bytes).u64(8)))
 }

@@ -125,7 +125,7 @@ pub struct Version {
     pub profile: String,
     /// The time at which the version was stored.
     #[serde(with = "text")]
-    pub time: jiff::Timestamp,
+    pub time: rustic_core::jiff::Timestamp,
     pub origin: Origin,
     /// The searchable attributes. Keys are tags in the DICOM JSON format: eight hexadecimal digits.
     pub attributes: BTreeMap<String, String>,

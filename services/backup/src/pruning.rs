@@ -21,8 +21,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use jiff::{Timestamp, tz::TimeZone};
 use pacsvault_model::ids::{DisplayDuration, WallMillis};
+use rustic_core::jiff::{Timestamp, tz::TimeZone};
 
 use crate::entry::{SnapshotEntry, SnapshotInfo};
 

@@ -8,7 +8,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use jiff::{Span, Timestamp};
+use rustic_core::jiff::{Span, Timestamp};
 use rustic_core::{
     ConfigOptions, Credentials, FileType, KeyOptions, LimitOption, PruneOptions, RusticResult,
     repofile::{SnapshotFile, SnapshotId},

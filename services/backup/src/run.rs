@@ -14,9 +14,9 @@ use std::{
     time::Duration,
 };
 
-use jiff::{SignedDuration, Timestamp, tz::TimeZone};
 use pacsvault_client::Client;
 use pacsvault_model::ids::Tenant;
+use rustic_core::jiff::{SignedDuration, Timestamp, tz::TimeZone};
 use rustic_core::repofile::SnapshotFile;
 use tokio::runtime::Handle;
 

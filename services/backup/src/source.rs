@@ -25,12 +25,12 @@ use futures::{
     StreamExt, TryStreamExt,
     stream::{self, BoxStream},
 };
-use jiff::{SignedDuration, Timestamp};
 use pacsvault_client::{Client, read::ContentStream};
 use pacsvault_coordinator::GetQuery;
 use pacsvault_model::ids::{ObjectScope, VersionNumber};
 use pacsvault_ports::peer::{Class, ErrorCode, Freshness, RequestError};
 use parking_lot::Mutex;
+use rustic_core::jiff::{SignedDuration, Timestamp};
 use rustic_core::{
     BackupOptions, ReadSource, ReadSourceEntry, RusticResult,
     repofile::{Metadata, Node, NodeType, SnapshotFile},

@@ -7,10 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pacsvault_dicom::date_time::format_date;
+use pacsvault_model::ids::Digest;
 use pacsvault_remote::Part;
 use pacsvault_runtime::wall_now;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
+use sha2::{Digest as _, Sha256};
 
 use crate::{
     archives::{Archives, CopyRequest, Instances, Listing, Study},
@@ -360,7 +361,7 @@ impl Comparison {
             status,
             checked_millis: wall_now().0,
             source_instances: self.expected.len() as u64,
-            source_uids_sha256: format!("{:x}", uid_hasher.finalize()),
+            source_uids_sha256: Digest(uid_hasher.finalize().into()).to_string(),
             is_count_confirmed: self.is_count_confirmed(),
             hidden_instances: (self.source.hidden.len() + self.destination.hidden.len()) as u64,
             missing,

@@ -2,7 +2,7 @@
 
 use std::{str::FromStr, time::Duration};
 
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 
 use crate::error::Error;
 
@@ -76,7 +76,7 @@ impl Schedule {
 
 /// Returns the local time in minutes since the start of Monday.
 fn current_minute() -> u64 {
-    let now = Zoned::now();
+    let now = ZonedDateTime::now();
     let fields = [
         now.weekday().to_monday_zero_offset(),
         now.hour(),

@@ -155,7 +155,7 @@ pub struct ResourceUsage {
 /// Pairs each node with its addresses. A node that specifies none gets free loopback ports.
 fn assign_addresses(specs: &[NodeSpec]) -> anyhow::Result<Vec<(&NodeSpec, NodeAddresses)>> {
     let ports = free_ports(specs.len() * 2)?;
-    let pairs = specs.iter().zip(ports.chunks_exact(2));
+    let pairs = specs.iter().zip(ports.as_chunks::<2>().0);
     let loopback_addresses = |ports: &[u16]| {
         let [bind, ops] = [0, 1].map(|index| format!("127.0.0.1:{}", ports[index]));
         NodeAddresses {

@@ -59,7 +59,7 @@ pub struct TestCluster {
 }
 
 /// Returns the directory of the binaries under test. This is `PACSVAULT_BIN_DIR` if it is set, and
-/// otherwise the directory of the current executable or its parent.
+/// otherwise the directory of the Cargo profile that built the current executable.
 pub fn bin_dir() -> anyhow::Result<PathBuf> {
     let has_binaries = |dir: &Path| {
         ["pacsvault-node", "pacsvault"]
@@ -72,7 +72,8 @@ pub fn bin_dir() -> anyhow::Result<PathBuf> {
         None => current_exe
             .ancestors()
             .skip(1)
-            .take(2)
+            // A test binary is in `PROFILE/build/PACKAGE/HASH/out`.
+            .take(5)
             .find(|dir| has_binaries(dir))
             .map(Path::to_path_buf),
     };

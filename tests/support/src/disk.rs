@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context, ensure};
 use pacsvault_harness::{CleanupGuard, output};
-use rand::{Rng, RngCore, SeedableRng, rngs::StdRng};
+use rand::{Rng, RngExt, SeedableRng, rngs::StdRng};
 
 const FILLER_FILE_NAME: &str = "filler";
 /// Size of the header at the start of a segment, which contains no records.

@@ -28,7 +28,7 @@ use pacsvault_model::{
     receipt::Receipt,
 };
 use pacsvault_ports::peer::Freshness;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::{runtime::Handle, task::JoinHandle};
 
 use crate::{

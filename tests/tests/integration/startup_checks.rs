@@ -67,7 +67,7 @@ fn issue_with_identity(pki: &Path, uri: &str, stem: &str) -> anyhow::Result<()> 
         ExtendedKeyUsagePurpose::ClientAuth,
         ExtendedKeyUsagePurpose::ServerAuth,
     ];
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     fs::write(
         pki.join(format!("{stem}.pem")),
         params.signed_by(&key, &issuer)?.pem(),

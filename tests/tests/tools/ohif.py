@@ -49,7 +49,7 @@ class Handler(http.server.SimpleHTTPRequestHandler):
 
 def start_ohif(issuer):
     """Serves OHIF with the configuration in docs/pacs/connect-viewer.md, and returns its URL."""
-    subprocess.run("tar -xf $(npm pack --silent @ohif/app@3.12.10)", shell=True, check=True)
+    subprocess.run("tar -xf $(npm pack --silent @ohif/app@3.14.1)", shell=True, check=True)
     root = f"http://127.0.0.1:{SPARE_PORT}/dicom-web"
     configuration = {"name": "pacsvault", "qidoRoot": root, "wadoRoot": root, "wadoUriRoot": f"{root}/"}
     configuration |= {"bulkDataURI": {"enabled": True}, "qidoSupportsIncludeField": True, "enableStudyLazyLoad": True}
@@ -72,7 +72,7 @@ def start_ohif(issuer):
 
 
 def start_provider(issuer, viewer):
-    subprocess.run("npm install --silent --ignore-scripts --prefix . oidc-provider@9.16.1".split(), check=True)
+    subprocess.run("npm install --silent --ignore-scripts --prefix . oidc-provider@9.17.0".split(), check=True)
     provider = start(["node", "--input-type=module", "--eval", PROVIDER, issuer, viewer, AUDIENCE], stdout=subprocess.PIPE)
     assert "listening\n" in iter(provider.stdout.readline, "")
 

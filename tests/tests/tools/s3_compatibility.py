@@ -104,7 +104,7 @@ def variations():
                 sign(keys | {"AWS_SECRET_ACCESS_KEY": "wrong"}, "PUT", path, signer=signer, **options),
             ]:
                 assert result_of(forged) == "SignatureDoesNotMatch", forged
-    assert bucket.head_object(Key="a +ü")["Expires"].year == 1970
+    assert bucket.head_object(Key="a +ü")["ExpiresString"] == "0"
     request = sign(keys, "PUT", path, b"signed", region="US")
     assert result_of(request | {"content": b"forged"}) == "XAmzContentSHA256Mismatch"
     request["headers"] |= {"x-amz-user-agent": "aws-sdk-js", "Expires": "-1"}

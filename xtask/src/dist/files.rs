@@ -2,9 +2,7 @@
 //! time of the build.
 
 use std::{
-    env,
-    fs::{self, File},
-    io,
+    env, fs,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -68,10 +66,9 @@ pub fn list(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
 
 /// Returns the SHA-256 digest of a file in hexadecimal.
 pub fn sha256(path: &Path) -> anyhow::Result<String> {
-    let mut file = File::open(path).with_context(|| format!("cannot open {}", path.display()))?;
-    let mut hasher = Sha256::new();
-    io::copy(&mut file, &mut hasher)?;
-    Ok(format!("{:x}", hasher.finalize()))
+    let content = fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let digest = Sha256::digest(content);
+    Ok(digest.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
 /// Writes the `members` of `dir` to a new tar archive in which root owns everything.

@@ -72,7 +72,7 @@ impl Crates {
         );
         packages.push(json!({
             "name": "preact",
-            "version": "10.29.8",
+            "version": "11.3.0",
             "license": "MIT",
             "registry": "npm",
             "manifest_path": tools::root().join("core/web/assets/vendor/preact/README.md"),

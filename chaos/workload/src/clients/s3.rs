@@ -65,7 +65,7 @@ impl Bucket {
             .user_metadata()
             .and_then(|entries| entries.get(VALUE_METADATA));
         Ok(Some(Version {
-            value: value.cloned().unwrap_or_default(),
+            value: value.unwrap_or_default().to_owned(),
             etag: object.etag().context("the object has no ETag")?.to_owned(),
         }))
     }

@@ -3,7 +3,7 @@
 use std::{ops::Range, time::Duration};
 
 use anyhow::Result;
-use rand::{Rng, rngs::StdRng, seq::IteratorRandom};
+use rand::{RngExt, rngs::StdRng, seq::IteratorRandom};
 use tokio::{sync::watch, time::timeout};
 
 use crate::{

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use rand::Rng;
+use rand::RngExt;
 
 use super::{actor::Actor, viewer};
 use crate::{

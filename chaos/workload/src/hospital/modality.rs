@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use futures::{StreamExt, TryStreamExt, channel::mpsc};
-use rand::Rng;
+use rand::RngExt;
 
 use super::actor::Actor;
 use crate::{

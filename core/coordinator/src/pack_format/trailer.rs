@@ -172,7 +172,8 @@ impl Trailer {
 fn parse_entries(entries: &[u8], members_end: u64) -> Option<Vec<ExcerptGroup>> {
     let mut groups: Vec<ExcerptGroup> = Vec::new();
     let mut start = members_end;
-    for mut entry in entries.chunks_exact(ENTRY_BYTES) {
+    for entry in entries.as_chunks::<ENTRY_BYTES>().0 {
+        let mut entry = entry.as_slice();
         let first_extent_offset = entry.get_u64();
         let stored_bytes = u64::from(entry.get_u32());
         let content_bytes = entry.get_u32() as usize;

@@ -84,8 +84,11 @@ impl TryFrom<v1::ShardHeader> for ShardHeader {
             digest: Digest(parse_fixed("digest", &message.digest)?),
             merkle_path: message
                 .merkle_path
-                .chunks_exact(32)
-                .filter_map(Digest::from_slice)
+                .as_chunks()
+                .0
+                .iter()
+                .copied()
+                .map(Digest)
                 .collect(),
             chunk_crcs: message.chunk_crcs,
             label: message.label,

@@ -61,7 +61,7 @@ fn foreign_cluster_certificate(
     let issuer = rcgen::Issuer::from_ca_cert_pem(authority.certificate_pem(), &key).unwrap();
     let foreign_identity =
         Identity::new(pacsvault_model::ids::ClusterId([7; 16]), Role::Node, "a1").unwrap();
-    let leaf_key = rcgen::KeyPair::generate().unwrap();
+    let leaf_key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = rcgen::CertificateParams::default();
     params.subject_alt_names = vec![rcgen::SanType::URI(
         foreign_identity.uri().try_into().unwrap(),
@@ -85,7 +85,10 @@ fn certificate_with_uris(authority_dir: &std::path::Path, uris: &[&str]) -> Vec<
         .map(|uri| rcgen::SanType::URI((*uri).try_into().unwrap()))
         .collect();
     params
-        .signed_by(&rcgen::KeyPair::generate().unwrap(), &issuer)
+        .signed_by(
+            &rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+            &issuer,
+        )
         .unwrap()
         .der()
         .to_vec()
@@ -586,7 +589,7 @@ fn forged_identity_from_untrusted_ca_is_rejected() {
         rcgen::KeyPair::from_pem(&fs::read_to_string(dir.path().join("ca.key")).unwrap()).unwrap();
     let ca = fs::read_to_string(dir.path().join("ca.pem")).unwrap();
     let issuer = rcgen::Issuer::from_ca_cert_pem(&ca, &key).unwrap();
-    let leaf_key = rcgen::KeyPair::generate().unwrap();
+    let leaf_key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = rcgen::CertificateParams::default();
     params.subject_alt_names = vec![rcgen::SanType::URI(uri.try_into().unwrap())];
     let certificate = params.signed_by(&leaf_key, &issuer).unwrap();

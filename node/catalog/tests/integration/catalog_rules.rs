@@ -971,7 +971,7 @@ impl SwitchingView {
     fn next_state(&self) -> &State {
         let exhausted = self
             .reads
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |remaining| {
+            .try_update(Ordering::SeqCst, Ordering::SeqCst, |remaining| {
                 remaining.checked_sub(1)
             })
             .is_err();

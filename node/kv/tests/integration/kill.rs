@@ -43,7 +43,7 @@ fn row(number: u64) -> (Vec<u8>, Vec<u8>) {
 fn write_forever(dir: &Path, journal: Journal) {
     let store = RocksKv::open(dir, options(journal)).unwrap();
     let mut out = std::io::stdout();
-    for number in next_row_number(&store).. {
+    for number in next_row_number(&store)..u64::MAX {
         let (key, value) = row(number);
         let mut batch = Batch::default();
         batch.put(key, value);

@@ -43,7 +43,13 @@ fn files_with_remains(disk: &SimDisk, shards: &[(u64, usize)]) -> Vec<String> {
     let mut words = BTreeSet::new();
     for &(number, len) in shards {
         let data = shard(number, len).1;
-        words.extend(data.chunks_exact(8).step_by(16).map(to_word));
+        words.extend(
+            data.as_chunks::<8>()
+                .0
+                .iter()
+                .step_by(16)
+                .map(|bytes| to_word(bytes)),
+        );
     }
     let has_remains = |name: &String| {
         let file = disk.open(name).unwrap();

@@ -21,7 +21,7 @@ pub struct Bucket {
     #[serde(with = "text")]
     pub scope: ObjectScope,
     #[serde(with = "text")]
-    created: jiff::Timestamp,
+    created: rustic_core::jiff::Timestamp,
     versioning: Versioning,
     object_lock: Option<DefaultRetention>,
     /// The remaining settings by name, each as an S3 XML document.
@@ -61,7 +61,7 @@ pub struct VersionSettings {
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Retention {
     #[serde(with = "text")]
-    until: jiff::Timestamp,
+    until: rustic_core::jiff::Timestamp,
     compliance: bool,
 }
 

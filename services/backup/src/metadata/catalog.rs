@@ -115,7 +115,7 @@ pub struct LegalHold {
     /// The identity that placed the hold.
     pub placed_by: String,
     #[serde(with = "text")]
-    pub placed_at: jiff::Timestamp,
+    pub placed_at: rustic_core::jiff::Timestamp,
 }
 
 /// The retention date that one rule assigned to a study.
@@ -124,7 +124,7 @@ pub struct RetentionDate {
     pub rule: String,
     /// The time until which the study must be retained.
     #[serde(with = "text")]
-    pub until: jiff::Timestamp,
+    pub until: rustic_core::jiff::Timestamp,
     /// Whether the date applies only while the rule retains no newer study of the same patient.
     pub if_latest: bool,
 }
@@ -496,7 +496,7 @@ async fn fetch_segment(
                     BASE64_STANDARD.encode(&audit_line.encrypted_reason),
                 );
             }
-            lines.extend(audit_line.line.bytes().chain([b'\n']));
+            lines.extend(audit_line.line.bytes().chain(*b"\n"));
         }
     }
     Ok([lines, pretty_json(&reasons)])

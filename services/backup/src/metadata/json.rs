@@ -13,15 +13,15 @@ pub(crate) fn pretty_json(value: &impl Serialize) -> Vec<u8> {
     json
 }
 
-pub(super) fn to_timestamp(millis: u64) -> jiff::Timestamp {
+pub(super) fn to_timestamp(millis: u64) -> rustic_core::jiff::Timestamp {
     let time = i64::try_from(millis)
         .ok()
-        .and_then(|millis| jiff::Timestamp::from_millisecond(millis).ok());
-    time.unwrap_or(jiff::Timestamp::MAX)
+        .and_then(|millis| rustic_core::jiff::Timestamp::from_millisecond(millis).ok());
+    time.unwrap_or(rustic_core::jiff::Timestamp::MAX)
 }
 
 /// Converts a timestamp to the catalog's representation. Times before the Unix epoch become 0.
-pub fn to_wall_millis(time: jiff::Timestamp) -> WallMillis {
+pub fn to_wall_millis(time: rustic_core::jiff::Timestamp) -> WallMillis {
     WallMillis(u64::try_from(time.as_millisecond()).unwrap_or(0))
 }
 

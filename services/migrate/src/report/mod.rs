@@ -10,10 +10,11 @@ mod tests;
 
 use std::{
     fs::{self, File},
-    io::{self, BufReader, BufWriter, Read, Seek, Write},
+    io::{BufReader, BufWriter, Read, Seek, Write},
     path::{Path, PathBuf},
 };
 
+use pacsvault_model::ids::Digest;
 use pacsvault_runtime::{
     files::{IfExists, PendingFile},
     wall_now,
@@ -23,7 +24,7 @@ use pacsvault_security::{
     report_signature::{ReportDigests, ReportSignature},
 };
 use serde::Deserialize;
-use sha2::{Digest, Sha256};
+use sha2::{Digest as _, Sha256};
 
 pub use self::summary::Summary;
 use crate::{error::Error, state::State};
@@ -114,8 +115,11 @@ fn open_verified(dir: &Path, name: &str, sha256: &str) -> Result<File, Error> {
     let read_error = Error::file("read", &path);
     let mut file = File::open(&path).map_err(read_error)?;
     let mut hasher = Sha256::new();
-    io::copy(&mut file, &mut hasher).map_err(read_error)?;
-    if format!("{:x}", hasher.finalize()) != sha256 {
+    let mut buffer = vec![0; 64 << 10];
+    while let len @ 1.. = file.read(&mut buffer).map_err(read_error)? {
+        hasher.update(&buffer[..len]);
+    }
+    if Digest(hasher.finalize().into()).to_string() != sha256 {
         return Err(Error::InvalidReport(format!(
             "{name} has changed since it was signed"
         )));
@@ -156,6 +160,6 @@ impl ReportFile {
             .map_err(|error| write_error(error.into_error()))?;
         file.publish(&self.path, IfExists::Replace)
             .map_err(|failure| write_error(failure.error))?;
-        Ok(format!("{:x}", self.hasher.finalize()))
+        Ok(Digest(self.hasher.finalize().into()).to_string())
     }
 }

@@ -70,7 +70,8 @@ fn modified_migration_report_is_rejected() {
         fs::write(dir.path().join(name), &modified).unwrap();
         assert!(is_rejected(&dir, &ca_pem));
 
-        let [old, new] = [original, modified].map(|text| format!("{:x}", Sha256::digest(text)));
+        let [old, new] =
+            [original, modified].map(|text| Digest(Sha256::digest(text).into()).to_string());
         let path = dir.path().join(SIGNATURE_FILE);
         let signature = fs::read_to_string(&path).unwrap();
         assert!(signature.contains(&old));
