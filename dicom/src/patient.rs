@@ -229,7 +229,7 @@ impl Demographics {
         if self.known_birth_date().is_none() {
             self.birth_date.clone_from(&other.birth_date);
         }
-        if self.known_sex().is_none() && other.known_sex().is_some() {
+        if self.sex.is_empty() || (self.known_sex().is_none() && other.known_sex().is_some()) {
             self.sex.clone_from(&other.sex);
         }
     }
@@ -380,6 +380,24 @@ mod tests {
         assert!(jane.differs_from(&patient("", "Doe")));
         assert!(!jane.differs_from(&patient("", "JANE DOE")));
         assert!(!jane.differs_from(&patient("1", "Doe")));
+    }
+
+    #[test]
+    fn completion_keeps_the_most_informative_sex() {
+        let with_sex = |sex: &str| Demographics {
+            sex: sex.to_owned(),
+            ..Demographics::default()
+        };
+        for (own, other, expected) in [
+            ("", "O", "O"),
+            ("O", "", "O"),
+            ("O", "F", "F"),
+            ("M", "F", "M"),
+        ] {
+            let mut demographics = with_sex(own);
+            demographics.complete(&with_sex(other));
+            assert_eq!(demographics.sex, expected, "{own:?} with {other:?}");
+        }
     }
 
     #[test]
