@@ -245,11 +245,9 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// Returns the demographics with which this patient's instances are presented.
-    fn presented(&self) -> Result<Demographics, Error> {
-        let rule = self
-            .registry
-            .rule(&self.id, None, &|| Ok(WallMillis::default()))?;
+    /// Returns the demographics with which a study that arrived at `arrival` is presented.
+    fn presented(&self, arrival: WallMillis) -> Result<Demographics, Error> {
+        let rule = self.registry.rule(&self.id, None, &|| Ok(arrival))?;
         Ok(self
             .current()
             .unwrap_or_default()
@@ -502,7 +500,9 @@ fn update<'a>(mut draft: Draft<'a>, claim: Claim<'_>) -> Result<Draft<'a>, Error
         }
         let stated = Demographics::from_attributes(claim.values);
         if draft.details.suspension.is_none()
-            && !stated.compare(&draft.presented()?).is_contradiction()
+            && !stated
+                .compare(&draft.presented(WallMillis::default())?)
+                .is_contradiction()
         {
             return Ok(draft);
         }
@@ -520,7 +520,15 @@ fn confirm<'a>(mut draft: Draft<'a>, received: &Demographics) -> Result<Draft<'a
     if draft.merged_into.is_none() {
         draft.adopt_first_instance(&Demographics::default())?;
     }
-    let presented = draft.presented()?;
+    let presented = draft.presented(WallMillis::default())?;
+    // A confirmation applies to all studies, but the curator has seen only one resulting patient.
+    if presented
+        .compare(&draft.presented(WallMillis(u64::MAX))?)
+        .is_contradiction()
+    {
+        let reason = "a merge of this patient is under review; resolve that conflict first";
+        return Err(InvalidField::new("patient", reason).into());
+    }
     let current = draft.details.statements.pop();
     draft.add_statement(received)?;
     draft

@@ -101,17 +101,26 @@ pub(crate) fn rule(chain: &[v1::PatientDetails]) -> Option<PatientRule> {
     for statement in &chain.first()?.statements {
         let mut stated = values(statement.values.as_ref());
         let mut person = stated.clone();
-        for details in chain {
+        for (position, details) in chain.iter().enumerate() {
             for link in details
                 .identifications
                 .iter()
                 .chain(&details.merge_identifications)
             {
-                if !person
-                    .compare(&values(link.former.as_ref()))
-                    .is_other_person()
-                {
-                    person = values(link.identified_as.as_ref());
+                let former = values(link.former.as_ref());
+                let later = values(link.identified_as.as_ref());
+                let is_former = |other: &Demographics| !other.compare(&former).is_other_person();
+                let applies = if is_former(&stated) {
+                    // A curator can confirm the same instances again.
+                    position == 0 || is_former(&person)
+                } else {
+                    // An update that replaced all of `former` says nothing about a third name.
+                    let is_merge = details.merge_identifications.contains(link);
+                    is_former(&person)
+                        && (is_merge || statement.is_placeholder || is_former(&later))
+                };
+                if applies {
+                    person = later;
                 }
             }
         }

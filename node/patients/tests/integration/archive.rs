@@ -213,13 +213,19 @@ impl Archive {
 
     /// Confirms the patients of a `demographics` conflict, as a curator who accepts it does.
     pub fn accept(&mut self, conflict: &v1::Conflict) {
+        assert!(self.try_accept(conflict), "the confirmation is refused");
+    }
+
+    /// Returns whether every disputed patient was confirmed.
+    pub fn try_accept(&mut self, conflict: &v1::Conflict) -> bool {
         let requester = std::mem::replace(&mut self.requester, Requester::Curator);
-        for patient in &conflict.disputed {
+        let is_accepted = conflict.disputed.iter().all(|patient| {
             let values = format!("{}|{}", patient.name, patient.birth_date);
             self.submit(&request(&patient.patient, Change::Confirm(true), &values))
-                .unwrap();
-        }
+                .is_ok()
+        });
         self.requester = requester;
+        is_accepted
     }
 
     /// Erases a study that has only this instance.

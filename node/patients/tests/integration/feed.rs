@@ -152,6 +152,10 @@ fn overwritten_registration_opens_one_review() {
         ),
         ("image A $ann, A08 A $bob, accept", "A|$bob"),
         (
+            "image A $bob, A08 A $ann, accept, A08 A Cook^Cy|19600303, accept",
+            "A|Cook^Cy|19600303",
+        ),
+        (
             "image A $ann, image A $mistyped, accept, A08 A $married",
             "A|$married A|$married",
         ),
@@ -183,6 +187,14 @@ fn merge_moves_only_confirmed_images() {
         ),
         ("image B $bob, A40 B A $ann", "B|$bob? demographics"),
         ("image B $bob, A40 B A $ann, accept", "A|$ann"),
+        (
+            "image B $bob, A40 B A $ann, accept, A40 A C Cook^Cy|19600303, accept",
+            "C|Cook^Cy|19600303",
+        ),
+        (
+            "image T $trauma, image B $bob, A08 B $trauma, accept, A40 B T $ann, A08 T $ann",
+            "T|$ann B|$bob? demographics",
+        ),
         (
             "image A $ann, image C $ann, A40 A C $ann, A40 C A $ann",
             "A|$ann A|$ann",

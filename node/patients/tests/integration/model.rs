@@ -160,7 +160,10 @@ impl Hospital {
                 conflicts.retain(|conflict| conflict.kind() == ConflictKind::Demographics);
                 if let Some(conflict) = conflicts.get(usize::from(choice) % conflicts.len().max(1))
                 {
-                    archive.accept(conflict);
+                    if !archive.try_accept(conflict) {
+                        assert!(archive.conflict_kinds().contains(&ConflictKind::Merge));
+                        return;
+                    }
                     let shown = &conflict.statements[0];
                     for patient in &conflict.disputed {
                         let values = format!("{}|{}", patient.name, patient.birth_date);
