@@ -24,6 +24,8 @@ use crate::{
 
 /// The most patients that can be merged into one, including the survivor.
 pub const GROUP_PATIENTS_MAX: usize = 256;
+/// The number of studies of one ID that are compared. A placeholder ID can have any number.
+pub const COMPARED_STUDIES_MAX: usize = 16;
 
 /// Returns whether any patient of `tenant` has a record.
 pub fn has_records(view: &dyn View, tenant: &Tenant) -> Result<bool, Error> {

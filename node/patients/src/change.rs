@@ -26,7 +26,7 @@ use pacsvault_model::{
 use crate::{
     Error,
     describe::identify,
-    first_instance::{Instances, STUDIES_MAX, may_be_relatives},
+    first_instance::{Instances, may_be_relatives},
     registry::{Registry, parse_label, to_summary},
     statements::{self, overwrite, to_attributes},
     study::{distinct_patients, read_study},
@@ -169,7 +169,12 @@ impl<'a> Draft<'a> {
             keyring,
             tenant,
         } = self.registry;
-        for scope in patients::own_studies(view, tenant, &self.pseudonym, STUDIES_MAX)? {
+        for scope in patients::own_studies(
+            view,
+            tenant,
+            &self.pseudonym,
+            patients::COMPARED_STUDIES_MAX,
+        )? {
             let groups = read_study(view, keyring, &scope, |study| {
                 study.identifying_attributes()
             })?;
@@ -233,7 +238,7 @@ impl<'a> Draft<'a> {
             if statements::is_unidentified(&self.details)
                 || (!is_return && claim.vouches_for(former, &stated))
             {
-                statements::identify(&mut self.details.identifications, former, &stated);
+                statements::identify(&mut self.details.identifications, former, &stated, false);
             }
             if former.compare(&stated).is_contradiction() {
                 statements::withdraw_since(&mut self.details, &stated);
@@ -245,9 +250,11 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// Returns the demographics with which a study that arrived at `arrival` is presented.
-    fn presented(&self, arrival: WallMillis) -> Result<Demographics, Error> {
-        let rule = self.registry.rule(&self.id, None, &|| Ok(arrival))?;
+    /// Returns the demographics with which a study is presented that arrived before any suspension.
+    fn presented(&self) -> Result<Demographics, Error> {
+        let rule = self
+            .registry
+            .rule(&self.id, None, &|| Ok(WallMillis::default()))?;
         Ok(self
             .current()
             .unwrap_or_default()
@@ -500,9 +507,7 @@ fn update<'a>(mut draft: Draft<'a>, claim: Claim<'_>) -> Result<Draft<'a>, Error
         }
         let stated = Demographics::from_attributes(claim.values);
         if draft.details.suspension.is_none()
-            && !stated
-                .compare(&draft.presented(WallMillis::default())?)
-                .is_contradiction()
+            && !stated.compare(&draft.presented()?).is_contradiction()
         {
             return Ok(draft);
         }
@@ -520,15 +525,16 @@ fn confirm<'a>(mut draft: Draft<'a>, received: &Demographics) -> Result<Draft<'a
     if draft.merged_into.is_none() {
         draft.adopt_first_instance(&Demographics::default())?;
     }
-    let presented = draft.presented(WallMillis::default())?;
-    // A confirmation applies to all studies, but the curator has seen only one resulting patient.
-    if presented
-        .compare(&draft.presented(WallMillis(u64::MAX))?)
-        .is_contradiction()
-    {
-        let reason = "a merge of this patient is under review; resolve that conflict first";
-        return Err(InvalidField::new("patient", reason).into());
+    // A confirmation applies to all studies, but a suspended merge gives them different patients.
+    let Registry { view, tenant, .. } = draft.registry;
+    for member in patients::merge_chain(view, tenant, &draft.pseudonym, None)? {
+        let details = draft.registry.details(&member)?;
+        if details.is_some_and(|details| details.suspension.is_some()) {
+            let reason = "a merge of this patient is under review; resolve that conflict first";
+            return Err(InvalidField::new("patient", reason).into());
+        }
     }
+    let presented = draft.presented()?;
     let current = draft.details.statements.pop();
     draft.add_statement(received)?;
     draft
@@ -542,7 +548,7 @@ fn confirm<'a>(mut draft: Draft<'a>, received: &Demographics) -> Result<Draft<'a
     } else {
         &mut details.identifications
     };
-    statements::identify(list, received, &presented);
+    statements::identify(list, received, &presented, true);
     Ok(draft)
 }
 
@@ -633,6 +639,7 @@ fn merge<'a>(
             &mut source.details.merge_identifications,
             &former,
             &inherited,
+            false,
         );
     }
     source.merged_into = Some(target.pseudonym);

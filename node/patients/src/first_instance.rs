@@ -15,8 +15,6 @@ use crate::{
     study::{Study, distinct_patients, read_study},
 };
 
-/// The number of studies that are compared. A placeholder ID can have any number.
-pub(crate) const STUDIES_MAX: usize = 16;
 /// The number of distinct patients of one study that are compared.
 pub(crate) const STUDY_PATIENTS_MAX: usize = 8;
 
@@ -65,7 +63,7 @@ impl Instances {
             registry.view,
             registry.tenant,
             &registry.pseudonym(id)?,
-            STUDIES_MAX,
+            patients::COMPARED_STUDIES_MAX,
         )?;
         let mut found = Vec::new();
         for uid in BTreeSet::from_iter(scopes.iter().filter_map(ObjectScope::study).chain(also)) {

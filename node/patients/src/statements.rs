@@ -74,10 +74,12 @@ pub(crate) fn identify(
     list: &mut Vec<v1::Identification>,
     former: &Demographics,
     later: &Demographics,
+    is_confirmation: bool,
 ) {
     list.push(v1::Identification {
         former: Some(shorten(former)),
         identified_as: Some(shorten(later)),
+        is_confirmation,
     });
     list.drain(..list.len().saturating_sub(IDENTIFICATIONS_MAX));
 }
@@ -116,7 +118,8 @@ pub(crate) fn rule(chain: &[v1::PatientDetails]) -> Option<PatientRule> {
                 } else {
                     // An update that replaced all of `former` says nothing about a third name.
                     let is_merge = details.merge_identifications.contains(link);
-                    is_former(&person)
+                    !link.is_confirmation
+                        && is_former(&person)
                         && (is_merge || statement.is_placeholder || is_former(&later))
                 };
                 if applies {

@@ -113,14 +113,14 @@ impl Archive {
         assert!(!matches!(outcome, Outcome::Rejected(_)), "{outcome:?}");
     }
 
-    /// Assesses the due studies in the two rounds that a node allows for it.
+    /// Assesses the due studies, and those that the results make due.
     fn assess(&mut self) {
         let due = |replica: &Replica| {
             retention::DueQueue::Changes
                 .read(&replica.state, None, None, 99)
                 .unwrap()
         };
-        for _round in 0..2 {
+        for _round in 0..6 {
             let evaluated_at = LogIndex(self.replica.index);
             let mut commands = Vec::new();
             for (scope, _) in due(&self.replica) {

@@ -225,6 +225,10 @@ fn contradicted_merge_waits_for_a_review() {
             "image T $trauma, A40 T A $ann, A08 T $trauma, image T $trauma, A40 T B $bob",
             "A|$ann T|$trauma merge",
         ),
+        (
+            "image S $son, A40 S F $ann, A37 S F, curator, A40 S F $ann, accept",
+            "F|$ann",
+        ),
         ("A40 T A $ann, A08 T $bob, image T $bob", "T|$bob"),
     ]);
 }
