@@ -60,6 +60,8 @@ const HARNESS_TAGS: &[&str] = &[
     "packing: range of a member read",
     "packing: re-encoded member verified on disk",
     "packing: series imported",
+    "packing: shards joined in place",
+    "packing: shards moved and joined",
     "packing: verifier crashed at Activate",
     "packing: write returned the receipt of a member",
     "re-encoded version verified on disk",

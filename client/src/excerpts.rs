@@ -8,7 +8,7 @@ use pacsvault_ports::peer::RequestError;
 use crate::Client;
 
 /// Opens the excerpts of the pack that contains `version`. Returns `None` if the version is
-/// loose. Requires [`Mode::Direct`](crate::Mode::Direct).
+/// loose or has no excerpts. Requires [`Mode::Direct`](crate::Mode::Direct).
 ///
 /// The excerpts also describe the other members of the pack, which can be deleted, be rejected or
 /// belong to another patient. Use only the excerpts of versions that a node has returned for the
@@ -25,7 +25,5 @@ pub async fn open(
     }
     // The record may come from a listing. The lookup adds the read to the audit log.
     client.lookup(&version.key(), Some(version.version)).await?;
-    ExcerptReader::open(client.coordinator(), version)
-        .await
-        .map(Some)
+    ExcerptReader::open(client.coordinator(), version).await
 }

@@ -87,7 +87,7 @@ use pacsvault_runtime::{TokioEnv, wall_now};
 use pacsvault_security::identity::key_digest;
 use pacsvault_service::{Membership, MembershipOrigin, Registry};
 use pacsvault_transport::TonicPeer;
-use pacsvault_volume::{Identity, Purpose, ShardVolume, format::IDENTITY_NAME};
+use pacsvault_volume::{Identity, Purpose, ShardVolume, Store, Volume, format::IDENTITY_NAME};
 use prost::Message;
 
 use self::plan::{Content, PackSources, Plan, Rank, ReadableWrite, ReadableWrites, Step};
@@ -172,7 +172,7 @@ pub async fn take_inventory(
     if let Some(history) = open_history(config, &config.data_dir, &env)? {
         history.begin_timeline(None)?;
     }
-    write_inventory(config, &identity, output_path, None).await?;
+    write_inventory(config, &identity, output_path, None, |_| {}).await?;
     println!(
         "When you have an inventory from every node, run this on one node: pacsvault-node \
          --config FILE recover-catalog --from INVENTORY..."
@@ -181,12 +181,13 @@ pub async fn take_inventory(
 }
 
 /// Describes this node and its shards in `output_path`. For a rewind, it lists only the IDs of
-/// recent shards.
+/// recent shards. `prepare` can first add shards to the disks.
 pub(crate) async fn write_inventory(
     config: &Config,
     identity: &IdentityFile,
     output_path: &Path,
     rewind: Option<v1::InventoryRewind>,
+    prepare: impl FnOnce(&[Arc<Store>]),
 ) -> anyhow::Result<()> {
     let credentials = credentials::load(config)?;
     let cluster = credentials.cluster();
@@ -206,6 +207,11 @@ pub(crate) async fn write_inventory(
         opened.absent.is_empty() || !opened.volumes.is_empty(),
         "no volume can be opened; mount the disks"
     );
+    let disks = opened
+        .volumes
+        .values()
+        .filter_map(|local| local.volume.as_disk());
+    prepare(&Vec::from_iter(disks.map(Volume::store)));
     let join = JoinNode {
         name: config.name.clone(),
         incarnation: identity.incarnation()?,

@@ -8,7 +8,10 @@
 //!   continue the abandoned Raft log. It keeps its node ID and its volumes.
 //! - Neither step removes shards or history.
 
-use std::path::{Path, PathBuf};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use anyhow::{Context, ensure};
 use pacsvault_catalog::{Survivors, rewind::RecentShards};
@@ -24,6 +27,8 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{env::SharedEnv, kv::Kv};
 use pacsvault_runtime::{TokioEnv, wall_now};
+use pacsvault_service::restore_joined_sources;
+use pacsvault_volume::Store;
 
 use crate::{
     config::Config,
@@ -33,7 +38,8 @@ use crate::{
     stopped_member::StoppedMember,
 };
 
-/// Finds `to` in this node's history, sets the replica aside, and writes an inventory.
+/// Finds `to` in this node's history, sets the replica aside, restores the originals of later packs,
+/// and writes an inventory.
 ///
 /// # Errors
 ///
@@ -53,7 +59,8 @@ pub async fn take_inventory(
     );
     let env: SharedEnv = TokioEnv::current();
     let mut point = None;
-    if let Some(history) = open_history(config, &config.data_dir, &env)? {
+    let history = open_history(config, &config.data_dir, &env)?;
+    if let Some(history) = &history {
         if u128::from(wall_now().0.saturating_sub(to.0)) > history.window().as_millis() {
             eprintln!(
                 "warning: {} is further back than recovery_window; data that was deleted, packed \
@@ -64,7 +71,7 @@ pub async fn take_inventory(
         let log = RocksKv::reopen(&config.data_dir.join("log"), Options::log())
             .inspect_err(|error| eprintln!("warning: cannot open the Raft log: {error}"));
         history.begin_timeline(log.as_ref().ok().map(|log| log as &dyn Kv))?;
-        point = rewind::find(&history, to)?;
+        point = rewind::find(history, to)?;
     }
     request_reset(&config.data_dir)?;
     // The site cache can stay, because reads verify its shards against the catalog.
@@ -80,7 +87,17 @@ pub async fn take_inventory(
             later_entries: point.later_entries,
         }),
     };
-    write_inventory(config, &member.identity, output_path, Some(header)).await?;
+    let restore = |stores: &[Arc<Store>]| match history.map_or(Ok(0), |history| {
+        restore_joined_sources(&history, stores, to)
+    }) {
+        Ok(0) => {}
+        Ok(count) => eprintln!(
+            "warning: cannot restore {count} shards from their packs; check that the volumes \
+                 have free space"
+        ),
+        Err(error) => eprintln!("warning: cannot restore shards from their packs: {error}"),
+    };
+    write_inventory(config, &member.identity, output_path, Some(header), restore).await?;
     match point {
         Some(point) => println!(
             "Node {} has {} log entries after {}",

@@ -15,7 +15,7 @@ use pacsvault_model::{
     catalog::{CommittedVersion, StripeRecord},
     codec::Coder,
     encryption::content_bytes,
-    ids::{Digest, StripeIndex, VolumeId},
+    ids::{Digest, VolumeId},
     interleave::interleave,
     layout::Failures,
     merkle,
@@ -93,6 +93,7 @@ fn encode_shards(content: &Bytes, version: &CommittedVersion) -> Vec<Vec<Bytes>>
     let coder = Coder::new(commit.code);
     let key = keyring().unwrap_content_key(&commit.key, &commit.encryption);
     let key = key.expect("the keyring decrypts the data key");
+    let key = key.extent_key(&commit.stripes[0].salt);
     let mut extent = Vec::new();
     let mut encoder = MemberEncoder::default();
     encoder.push(content, &mut extent);
@@ -103,9 +104,8 @@ fn encode_shards(content: &Bytes, version: &CommittedVersion) -> Vec<Vec<Bytes>>
         let end =
             offset + usize::try_from(content_bytes(stripe.stripe_bytes)).unwrap_or(usize::MAX);
         let plaintext = extent.get(offset..end).unwrap_or_default();
-        let index = StripeIndex(u32::try_from(position).expect("the stripe index fits in u32"));
         let ciphertext = key
-            .stripe_key(index, &stripe.salt, offset as u64)
+            .section_key(&stripe.salt, offset as u64)
             .encrypt(plaintext, position == last);
         offset = end;
         coder

@@ -26,7 +26,7 @@ use super::{
     disks::{ExpectedShards, ShardLocation, Stores, open_crash_images, persisted_shards, survives},
     model::{AttemptOutcome, RequiredVersion, WriteAttempt},
     orphans::{Orphan, find_orphans_in},
-    packs::{check_activations, contains_member, read_plaintext},
+    packs::{check_activations, decode_member, read_stripes},
     workload::Workload,
 };
 use crate::{cluster::Cluster, keys::keyring, scenario::key_name};
@@ -402,18 +402,19 @@ fn verify_members(
     stores: &Stores,
     records: &[(RequiredVersion, CommittedVersion)],
 ) -> Result<(), String> {
-    let mut plaintexts: BTreeMap<WriteId, Vec<u8>> = BTreeMap::new();
+    let mut packs: BTreeMap<WriteId, Vec<Vec<u8>>> = BTreeMap::new();
     for (required_version, record) in records {
         let commit = &record.commit;
         if !is_member(commit) {
             continue;
         }
         let extent = commit.encryption.extent;
-        let plaintext = match plaintexts.entry(commit.write_id) {
+        let stripes = match packs.entry(commit.write_id) {
             Entry::Occupied(entry) => entry.into_mut(),
-            Entry::Vacant(entry) => entry.insert(read_plaintext(stores, commit)?),
+            Entry::Vacant(entry) => entry.insert(read_stripes(stores, commit)?),
         };
-        if !contains_member(plaintext, extent, &required_version.content) {
+        if decode_member(stripes, commit).is_none_or(|content| content != required_version.content)
+        {
             return Err(format!(
                 "{extent:?} of pack {} is not the content of version {} of {}",
                 commit.write_id, record.version, commit.key

@@ -18,9 +18,9 @@ use pacsvault_coordinator::pack_format::decode_extent;
 use pacsvault_model::{
     catalog::CommitRecord,
     codec::Coder,
-    encryption::{FRAME_BYTES, PackExtent},
+    encryption::FRAME_BYTES,
     ids::{ShardIndex, StripeIndex},
-    interleave::deinterleave,
+    interleave::{deinterleave, interleave},
     shard::ShardId,
 };
 
@@ -119,7 +119,7 @@ fn record_coverage(cluster: &Cluster, activation: &Activation) {
     let cases = [
         (true, "packing: activation checked"),
         (
-            pack.commit.content_stripes().len() > 1,
+            pack.commit.content_stripes().len() > 2,
             "packing: pack of several content stripes",
         ),
         (
@@ -148,19 +148,15 @@ fn record_coverage(cluster: &Cluster, activation: &Activation) {
     }
 }
 
-/// Decrypts the pack of `commit` directly from the disks, and checks that the parity of every stripe
-/// belongs to its data. All shards must be present.
+/// Reads the stripes of a pack directly from the disks, and checks that the parity of each belongs to
+/// its data. All shards must be present.
 ///
 /// # Errors
 ///
 /// Describes the first stripe that is incomplete or wrong.
-pub(crate) fn read_plaintext(stores: &Stores, commit: &CommitRecord) -> Result<Vec<u8>, String> {
+pub(crate) fn read_stripes(stores: &Stores, commit: &CommitRecord) -> Result<Vec<Vec<u8>>, String> {
     let coder = Coder::new(commit.code);
-    let key = keyring()
-        .unwrap_content_key(&commit.key, &commit.encryption)
-        .map_err(|error| format!("the key of pack {} is unusable: {error}", commit.write_id))?;
-    let content_stripe_count = commit.content_stripes().len();
-    let mut plaintext = Vec::new();
+    let mut stripes = Vec::new();
     for (stripe, index) in commit.stripes.iter().zip(0_u32..) {
         let describe =
             |problem: &str| format!("stripe {index} of pack {}: {problem}", commit.write_id);
@@ -175,41 +171,34 @@ pub(crate) fn read_plaintext(stores: &Stores, commit: &CommitRecord) -> Result<V
             shards.push(data);
         }
         let data_shards = &shards[..commit.code.data()];
-        let stripe_bytes = to_usize(stripe.stripe_bytes);
-        let mut joined = data_shards.concat();
-        joined.truncate(stripe_bytes);
+        let stored = deinterleave(data_shards, to_usize(stripe.stripe_bytes))
+            .ok_or_else(|| describe("its shards are too short"))?;
         if !coder
-            .encode(joined.into())
+            .encode(interleave(commit.code, &stored).into())
             .is_ok_and(|encoded| encoded == shards)
         {
             return Err(describe("its parity does not belong to its data"));
         }
-        if index as usize == content_stripe_count {
-            break;
-        }
-        let ciphertext = deinterleave(commit.code, data_shards, stripe_bytes)
-            .ok_or_else(|| describe("its shards are too short"))?;
-        let stripe_key = key.stripe_key(StripeIndex(index), &stripe.salt, plaintext.len() as u64);
-        let frames = ciphertext.chunks(to_usize(FRAME_BYTES));
-        let frame_count = frames.len();
-        for (frame, number) in frames.zip(0_u32..) {
-            let is_last =
-                index as usize + 1 == content_stripe_count && number as usize + 1 == frame_count;
-            stripe_key
-                .decrypt(number, is_last, frame, &mut plaintext)
-                .map_err(|error| describe(&error.to_string()))?;
-        }
+        stripes.push(stored);
     }
-    Ok(plaintext)
+    Ok(stripes)
 }
 
-/// Returns whether `extent` of a pack's plaintext decompresses to exactly `content`.
-pub(crate) fn contains_member(plaintext: &[u8], extent: PackExtent, content: &[u8]) -> bool {
-    let range = extent.range();
-    plaintext
-        .get(to_usize(range.start)..to_usize(range.end))
-        .and_then(|stored| decode_extent(stored, content.len() as u64).ok())
-        .is_some_and(|decoded| decoded == content)
+/// Returns the content of `member`, given the `stripes` of its pack.
+pub(crate) fn decode_member(stripes: &[Vec<u8>], member: &CommitRecord) -> Option<Vec<u8>> {
+    let key = keyring().extent_key(member).ok()?;
+    let mut extent = Vec::new();
+    for section in member.extent_sections() {
+        let range = to_usize(section.stored.start)..to_usize(section.stored.end);
+        let frames = stripes[section.stripe.0 as usize][range].chunks(to_usize(FRAME_BYTES));
+        let frame_count = frames.len();
+        let key = key.section_key(&section.salt, section.plaintext.start);
+        for (frame, number) in frames.zip(0_u32..) {
+            let is_last = section.is_last && number as usize + 1 == frame_count;
+            key.decrypt(number, is_last, frame, &mut extent).ok()?;
+        }
+    }
+    decode_extent(&extent, member.size_bytes).ok()
 }
 
 fn to_usize(bytes: u64) -> usize {

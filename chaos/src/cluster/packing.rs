@@ -165,6 +165,20 @@ impl Peer for PackingPeer {
                         .hit("packing: pack repaired by a node without keys");
                 }
             }
+            Request::JoinShards(join) => {
+                if let Some(destination) = &join.destination {
+                    let write_id = destination.id.write_id;
+                    cluster
+                        .corruption()
+                        .record_write_start(cluster.sim.now(), write_id);
+                    let is_local = join.pieces.iter().all(|piece| piece.volume == join.volume);
+                    cluster.sim.hit(if is_local {
+                        "packing: shards joined in place"
+                    } else {
+                        "packing: shards moved and joined"
+                    });
+                }
+            }
             Request::GetShard(GetShard { volume, id, .. }) => {
                 let location = (*volume, *id);
                 return self.record_read(

@@ -10,7 +10,7 @@ use parking_lot::{Mutex, MutexGuard};
 pub enum PackingStep {
     /// The packer has written the shards and proposes the pack.
     Prepare,
-    /// The verifier has read the pack back and proposes its activation.
+    /// The verifier has checked the pack and proposes its activation.
     Activate,
 }
 

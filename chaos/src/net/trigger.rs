@@ -34,6 +34,7 @@ pub(super) fn request_kind(request: &Request) -> &'static str {
         Request::OkToStop(_) => "may-stop",
         Request::StartScrub(_) => "scrub-now",
         Request::VerifyShards(_) => "verify-shards",
+        Request::JoinShards(_) => "join-shards",
         Request::RunRewriteTask(_) => "rewrite-task",
         Request::Health => "health",
         Request::CheckHealth(_)

@@ -47,7 +47,6 @@ impl PackingScenario {
             max_bytes: *rng.pick(&[8 << 10, 32 << 10]),
             busy_duty_percent: *rng.pick(&[50, 100, 100]),
             retry_after: Duration::from_millis(*rng.pick(&[100, 250, 250])),
-            // Only the largest stripes have shards of several interleaved cells.
             stripe_bytes: *rng.pick(&[2_000, 8_192, 24_576]),
             retry_after_max: Duration::from_millis(rng.range(2_000, 5_000)),
         };

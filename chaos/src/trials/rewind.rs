@@ -1,6 +1,6 @@
 //! The simulated equivalent of `pacsvault-node recover-catalog --to`.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use pacsvault_catalog::{Survivors, rewind::RecentShards};
 use pacsvault_consensus::{Error, Options, rewind};
@@ -9,15 +9,21 @@ use pacsvault_model::{
     ids::WallMillis,
 };
 use pacsvault_ports::env::SharedEnv;
-use pacsvault_service::Registry;
-use pacsvault_simdisk::kv::SimKvMedia;
+use pacsvault_service::{Registry, restore_joined_sources};
+use pacsvault_simdisk::{SimDisk, kv::SimKvMedia};
+use pacsvault_volume::{Options as VolumeOptions, Owner, Store};
 
 use crate::{
     checks::disks::open_crash_images,
     cluster::{Cluster, REWOUND, StopMode},
     env::SimEnv,
     exec::ProcessId,
+    probes,
+    rng::SimRng,
 };
+
+/// The coverage tag of a rewind that has rebuilt shards from their packs.
+pub const ORIGINALS_RESTORED: &str = "originals restored from packs";
 
 /// Returns every shard that a power failure would leave on the disks.
 pub fn shard_inventory(cluster: &Cluster) -> RecentShards {
@@ -42,7 +48,7 @@ pub fn rewind_cluster(cluster: &Arc<Cluster>, to: WallMillis) -> Result<rewind::
         to,
         points: Vec::new(),
         survivors: Survivors::default(),
-        shards: shard_inventory(cluster),
+        shards: RecentShards::default(),
     };
     let mut candidates = Vec::new();
     let mut machines = cluster.machines();
@@ -81,6 +87,32 @@ pub fn rewind_cluster(cluster: &Arc<Cluster>, to: WallMillis) -> Result<rewind::
             continue;
         };
         history.begin_timeline(Some(log.as_ref()))?;
+        let open_store = |disk: SimDisk| {
+            let owner = Owner {
+                cluster: member.cluster,
+                node: member.name.clone(),
+            };
+            let mut options = VolumeOptions::new(cluster.sim.random(SimRng::bits));
+            options.capacity_bytes = Some(capacity_bytes);
+            options.segment_bytes = Some(cluster.scenario.tuning.segment_bytes);
+            let (store, _) = Store::open(Arc::new(disk), &owner, options).ok()?;
+            Some(Arc::new(store))
+        };
+        for volume in &mut machine.volumes {
+            let Some(store) = probes::without_probes(|| open_store(volume.disk.clone())) else {
+                continue;
+            };
+            let stored = || BTreeSet::from_iter(store.list(None, usize::MAX));
+            let before = stored();
+            let stores = [store.clone()];
+            probes::without_probes(|| restore_joined_sources(&history, &stores, to))?;
+            for shard in &stored() - &before {
+                cluster.sim.hit(ORIGINALS_RESTORED);
+                if let Some(expected) = &mut volume.shards_before_restart {
+                    expected.insert(shard);
+                }
+            }
+        }
         if let Some(point) = rewind::find(&history, to)? {
             let options = Options::new(
                 node,
@@ -101,6 +133,7 @@ pub fn rewind_cluster(cluster: &Arc<Cluster>, to: WallMillis) -> Result<rewind::
     let log = machines[index].log.open();
     let state = machines[index].state.open();
     drop(machines);
+    request.shards = shard_inventory(cluster);
     let report = rewind::rewind(&history, options, request, log, state)?;
     cluster.stop(index, StopMode::Power);
     (0..cluster.machine_count()).for_each(|index| cluster.start(index));

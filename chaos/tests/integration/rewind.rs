@@ -14,7 +14,7 @@ use pacsvault_chaos::{
     exec::{ProcessId, Sim},
     rng::SimRng,
     scenario::Scenario,
-    trials::rewind::{rewind_cluster, shard_inventory},
+    trials::rewind::{ORIGINALS_RESTORED, rewind_cluster, shard_inventory},
 };
 use pacsvault_consensus::Replica;
 use pacsvault_coordinator::{Coordinator, GetQuery, PutHeader};
@@ -51,6 +51,7 @@ const REACTION_TIME: Duration = Duration::from_secs(5);
 const ATTEMPTS_MAX: usize = 60;
 const HOLD: &str = "case-1";
 const FORGED_SNAPSHOT: &str = "forged snapshot installed";
+const RARE_EVENTS: [&str; 2] = [FORGED_SNAPSHOT, ORIGINALS_RESTORED];
 /// The first byte of the catalog rows without which every shard is an orphan.
 const WRITE_INDEX: u8 = 0x13;
 
@@ -337,8 +338,8 @@ async fn review(cluster: &Cluster) {
     }
 }
 
-/// Returns whether an honest node installed the forged snapshot.
-async fn run_scenario(sim: Sim, cluster: Arc<Cluster>) -> bool {
+/// Returns the rare events that have occurred.
+async fn run_scenario(sim: Sim, cluster: Arc<Cluster>) -> Vec<&'static str> {
     let rng = &mut sim.random(SimRng::fork);
     let workload = Workload::new(cluster.clone());
     init_cluster(&cluster, Policy::development().message().clone()).await;
@@ -363,7 +364,6 @@ async fn run_scenario(sim: Sim, cluster: Arc<Cluster>) -> bool {
         .await;
     let remaining_shards = stored_shards(&cluster);
     needed_shards.retain(|shard| !remaining_shards.contains(shard));
-    assert!(needed_shards.is_empty(), "deleted: {needed_shards:?}");
 
     // The two replicas with the forged catalog may have stopped.
     let panics = sim.take_panics();
@@ -371,10 +371,21 @@ async fn run_scenario(sim: Sim, cluster: Arc<Cluster>) -> bool {
     let are_stops = reasons.all(|reason| reason.contains("consensus stopped"));
     assert!(are_stops && panics.len() <= 2, "{panics:?}");
 
+    let wiped_volumes = Vec::from_iter(
+        cluster.machines()[attacker]
+            .volumes
+            .iter()
+            .map(|volume| volume.id),
+    );
     cluster.wipe(attacker);
     (0..cluster.machine_count()).for_each(|machine| cluster.reset_clocks(machine));
     let report = rewind_cluster(&cluster, point).expect("the rewind succeeds");
     assert_eq!(report.unreadable_writes, 0, "{report:?}");
+    // Only the shards that a pack on their volume contains may have been deleted, and they are back.
+    let restored_shards = stored_shards(&cluster);
+    needed_shards
+        .retain(|shard| !restored_shards.contains(shard) && !wiped_volumes.contains(&shard.1));
+    assert!(needed_shards.is_empty(), "deleted: {needed_shards:?}");
     // Neither the restored shards nor those that await the review may expire.
     sim.wait(WINDOW + 2 * REACTION_TIME).await;
     let view = replica(&cluster).view();
@@ -390,12 +401,16 @@ async fn run_scenario(sim: Sim, cluster: Arc<Cluster>) -> bool {
         assert_eq!(replica.policy().message().grants, grants);
     }
     store_studies(&sim, &client, "1.3").await;
-    sim.hits().contains_key(FORGED_SNAPSHOT)
+    Vec::from_iter(
+        RARE_EVENTS
+            .into_iter()
+            .filter(|tag| sim.hits().contains_key(tag)),
+    )
 }
 
 #[test]
 fn rewind_restores_every_study_after_a_dishonest_leader() {
-    let mut has_forged_snapshot = false;
+    let mut events = BTreeSet::new();
     for seed in 0..seed_count(3, 24) {
         let mut scenario = Scenario {
             faults: BTreeSet::new(),
@@ -411,7 +426,7 @@ fn rewind_restores_every_study_after_a_dishonest_leader() {
         if seed % 2 == 1 {
             scenario.packing.disable();
         }
-        has_forged_snapshot |= simulate(scenario, run_scenario);
+        events.extend(simulate(scenario, run_scenario));
     }
-    assert!(has_forged_snapshot);
+    assert_eq!(events, BTreeSet::from(RARE_EVENTS));
 }

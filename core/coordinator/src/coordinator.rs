@@ -28,6 +28,7 @@ use crate::{
     catalog_client::CatalogResponse,
     cluster::Cluster,
     commit::{Committer, CompletedWrite, ReceiptSigner},
+    decrypt::Encrypted,
     evidence::{self, CheckedVersion},
     get::Download,
     isolation::state::IsolationState,
@@ -167,17 +168,14 @@ impl Coordinator {
     ) -> Result<Download, RequestError> {
         let mut decrypt_record = || -> Result<_, RequestError> {
             committed.details = Some(self.committer.details(&committed)?);
-            let commit = &committed.commit;
-            Ok(self
-                .keyring()?
-                .unwrap_content_key(&commit.key, &commit.encryption)?)
+            Ok(Encrypted::extent(&*self.keyring()?, &committed.commit)?)
         };
-        let key = decrypt_record()
+        let extent = decrypt_record()
             .inspect_err(|error| self.operations().record_error(Operation::Read, error))?;
         Download::new(
             self.cluster.clone(),
             committed,
-            key,
+            extent,
             offset_bytes,
             len_bytes,
         )

@@ -8,16 +8,15 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use pacsvault_model::{
-    catalog::CommittedVersion, health::persisted_shards, layout::Layout, shard::ShardId,
+    catalog::{CommittedVersion, Section},
+    health::persisted_shards,
+    interleave,
+    layout::Layout,
+    shard::ShardId,
 };
 use pacsvault_ports::peer::{CheckShard, ErrorCode, GetShard, PeerExt, RequestError};
 
-use crate::{
-    cluster::Cluster,
-    cluster_state::rpc_target,
-    decrypt::stored_ranges,
-    fetch::{Verification, shard_columns},
-};
+use crate::{cluster::Cluster, cluster_state::rpc_target};
 
 /// A version whose shards have just been checked.
 #[derive(Debug, Clone)]
@@ -44,8 +43,8 @@ pub(crate) async fn check_stored(
     let layout = cluster.recent_layout().await?;
     let mut is_contradicted = false;
     let mut is_complete = true;
-    for (stripe, range) in stored_ranges(&version.commit) {
-        let columns = shard_columns(&version.commit, stripe, &range, Verification::Deferred);
+    for Section { stripe, stored, .. } in version.commit.extent_sections() {
+        let columns = interleave::columns(version.commit.code, &stored);
         let write_id = version.commit.write_id;
         let record = &mut version.commit.stripes[stripe.0 as usize];
         let shards = persisted_shards(&record.placement, record.persisted);

@@ -30,7 +30,7 @@ use pacsvault_model::{
     checksum,
     codec::Coder,
     ids::{Digest, NodeId, ShardIndex, StripeIndex, VolumeId},
-    interleave::Interleaving,
+    interleave,
     layout::{Layout, Node, NodeState, profile::Code},
     limits::CHUNK_BYTES,
     merkle,
@@ -65,6 +65,9 @@ const EARLY_HEDGES_MAX: u32 = 8;
 const BILLED_HEDGE_WAIT: Duration = Duration::from_secs(2);
 /// The shortest time by which a hedged read is postponed, which is the resolution of timers.
 const HEDGE_POSTPONEMENT_MIN: Duration = Duration::from_millis(1);
+/// A fetch includes up to this much after its range, such as an excerpt, if that completes the shard. The
+/// site cache accepts only complete shards.
+const EXCESS_BYTES_MAX: u64 = 4 << 10;
 
 /// How the data of a fetched shard is verified.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -139,13 +142,13 @@ pub fn shard_columns(
     verification: Verification,
 ) -> Range<u64> {
     let stripe_bytes = commit.stripes[stripe.0 as usize].stripe_bytes;
-    match verification {
-        Verification::Digest => 0..commit.code.shard_bytes(stripe_bytes),
-        Verification::Deferred => {
-            let columns = Interleaving::new(commit.code, to_usize(stripe_bytes))
-                .columns(&(to_usize(range.start)..to_usize(range.end)));
-            columns.start as u64..columns.end as u64
-        }
+    let shard_bytes = commit.code.shard_bytes(stripe_bytes);
+    let columns = interleave::columns(commit.code, range);
+    let is_almost_whole = columns.start == 0 && columns.end + EXCESS_BYTES_MAX >= shard_bytes;
+    if verification == Verification::Digest || is_almost_whole {
+        0..shard_bytes
+    } else {
+        columns
     }
 }
 
@@ -194,7 +197,6 @@ pub async fn fetch_stripe_range(
     request: &StripeRead<'_>,
 ) -> Result<Vec<Bytes>, FetchError> {
     let code = request.committed.commit.code;
-    let stripe = &request.committed.commit.stripes[request.stripe.0 as usize];
     if request.range.is_empty() {
         return Ok(Vec::new());
     }
@@ -229,11 +231,10 @@ pub async fn fetch_stripe_range(
         }
         Err(error) => return Err(error),
     };
-    let interleaving = Interleaving::new(code, to_usize(stripe.stripe_bytes));
     let end = to_usize(request.range.end);
     let gather = |start: usize| {
         let range = start..end.min(start + PIECE_BYTES_MAX);
-        let piece = interleaving.gather(&shards, to_usize(columns.start), range);
+        let piece = interleave::gather(&shards, to_usize(columns.start), range);
         Bytes::from(piece.expect("the fetched columns cover the range"))
     };
     let starts = (to_usize(request.range.start)..end).step_by(PIECE_BYTES_MAX);

@@ -3,8 +3,7 @@
 //! Repair, drains, re-encoding and packing can move content during a read. If a stripe is
 //! unreadable, and either a volume lacks a recorded shard or the layout has changed, the record is
 //! looked up again. The download then resumes at the same byte, from the new locations or from
-//! another write with the same version, content ID and size. That write may be a pack, which has
-//! its own data key.
+//! another write with the same version, content ID and size. That write may be a pack.
 //!
 //! # Invariants
 //!
@@ -16,7 +15,7 @@
 use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use pacsvault_keys::{ContentKey, Error};
+use pacsvault_keys::Error;
 use pacsvault_model::{
     catalog::{CommitRecord, CommittedVersion},
     ids::{Digest, LayoutVersion},
@@ -26,6 +25,7 @@ use pacsvault_ports::peer::{Class, ErrorCode, Freshness, RequestError};
 
 use crate::{
     cluster::{Cluster, RECORD_REFRESHES_MAX},
+    decrypt::Encrypted,
     fetch::FetchError,
     member_reader::{MemberReader, corrupt_pack_error},
     operations::Operation,
@@ -62,7 +62,7 @@ impl Download {
     pub(crate) fn new(
         cluster: Arc<Cluster>,
         committed: CommittedVersion,
-        key: ContentKey,
+        extent: Encrypted,
         offset_bytes: u64,
         len_bytes: Option<u64>,
     ) -> Result<Self, RequestError> {
@@ -81,7 +81,7 @@ impl Download {
 
         let end = len_bytes.map_or(size, |len| size.min(offset_bytes.saturating_add(len)));
         let is_whole = offset_bytes == 0 && end == size;
-        let source = StripeSource::new(cluster, Arc::new(committed), Some(key));
+        let source = StripeSource::new(cluster, Arc::new(committed), Some(extent));
         Ok(Self {
             hasher: is_whole.then(Box::default),
             ..Self::with_range(source, offset_bytes..end)
@@ -169,7 +169,7 @@ impl Download {
         let source = &self.source;
         let remaining = self.position..self.range.end;
         let fetches = std::mem::take(&mut self.fetches);
-        let reader = match (&mut self.reader, &source.key) {
+        let reader = match (&mut self.reader, &source.encrypted) {
             (Some(reader), _) => reader,
             (slot, None) => slot.insert(Reader::Stripes(Box::new(source.read(remaining)))),
             (slot, Some(_)) => {
@@ -215,7 +215,7 @@ impl Download {
         let StripeSource {
             cluster,
             committed,
-            key,
+            encrypted,
             ..
         } = &self.source;
         // These failures do not depend on where the shards are.
@@ -235,7 +235,8 @@ impl Download {
         let refreshed = cluster.refresh_record(committed, self.freshness).await;
         match refreshed {
             Ok(Some(current))
-                if key.is_none() && !has_same_ciphertext(&current.commit, &committed.commit) =>
+                if encrypted.is_none()
+                    && !has_same_ciphertext(&current.commit, &committed.commit) =>
             {
                 Err(RequestError::new(
                     Class::NotFound,
@@ -260,10 +261,12 @@ impl Download {
     fn switch_record(&mut self, mut current: CommittedVersion) -> Result<(), RequestError> {
         let old = &self.source.committed.commit.encryption;
         let new = &current.commit.encryption;
-        if self.source.key.is_some() && (new.write_id != old.write_id || new.extent != old.extent) {
+        if self.source.encrypted.is_some()
+            && (new.write_id != old.write_id || new.extent != old.extent)
+        {
             let keyring = self.source.cluster.options.keys.for_read()?;
             current.details = Some(keyring.decrypt_details(&current.commit)?);
-            self.source.key = Some(keyring.unwrap_content_key(&current.commit.key, new)?);
+            self.source.encrypted = Some(Encrypted::extent(&keyring, &current.commit)?);
         } else {
             current.details = self.source.committed.details.clone();
         }

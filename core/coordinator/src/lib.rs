@@ -37,7 +37,7 @@ mod commit;
 mod compressor;
 mod coordinator;
 mod decrypt;
-
+mod encrypt;
 mod evidence;
 mod fetch;
 mod get;

@@ -44,9 +44,8 @@ impl MemberReader {
         }
         let read = MemberRead::new(commit.size_bytes, extent.length, content)
             .map_err(|error| corrupt_pack_error(write_id, error))?;
-        let in_pack = |range: Range<u64>| extent.offset + range.start..extent.offset + range.end;
         let table = match read.table_range() {
-            Some(range) => read_table(source, extent, in_pack(range)).await?,
+            Some(range) => read_table(source, extent, range).await?,
             None => Bytes::new(),
         };
         let (blocks, decoder) = read
@@ -54,7 +53,7 @@ impl MemberReader {
             .map_err(|error| corrupt_pack_error(write_id, error))?;
         Ok(Self {
             write_id,
-            blocks: source.read(in_pack(blocks)).with_fetches(fetches),
+            blocks: source.read(blocks).with_fetches(fetches),
             decoder,
         })
     }
@@ -89,7 +88,7 @@ impl MemberReader {
     }
 }
 
-/// Returns the table entries in `range` of the pack's plaintext. Entire frames must be fetched in
+/// Returns the table entries in `range` of the extent. Entire frames must be fetched in
 /// any case, so the neighboring entries are cached too.
 async fn read_table(
     source: &StripeSource,
@@ -97,16 +96,16 @@ async fn read_table(
     range: Range<u64>,
 ) -> Result<Bytes, FetchError> {
     let commit = &source.committed.commit;
-    let start = (range.start - range.start % FRAME_CONTENT_BYTES).max(extent.offset);
+    let start = range.start - range.start % FRAME_CONTENT_BYTES;
     let end = range
         .end
         .next_multiple_of(FRAME_CONTENT_BYTES)
-        .min(extent.offset + extent.length);
+        .min(extent.length);
     let key = TableKey {
         pack_id: commit.encryption.write_id,
         content_id: commit.content_id.0,
-        start,
-        end,
+        start: extent.offset + start,
+        end: extent.offset + end,
     };
     let cached = source.cluster.state().block_tables.get(&key);
     let frames = match cached {

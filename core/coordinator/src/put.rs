@@ -12,7 +12,7 @@ use std::{mem::take, sync::Arc, time::Duration};
 use bytes::Bytes;
 use pacsvault_keys::WriteEncryptor;
 use pacsvault_model::{
-    encryption::PackState,
+    encryption::{PackState, stored_bytes},
     ids::{ProfileName, WriteId},
     layout::Profile,
     limits::{MEDIA_TYPE_BYTES_MAX, OBJECT_BYTES_MAX, STANDALONE_BYTES_MIN},
@@ -27,13 +27,14 @@ use crate::{
     catalog_client::unknown_outcome,
     cluster::Cluster,
     commit::{Committer, CompletedWrite},
-    compressor::{BATCH_BYTES, Compressor},
-    memory::{ParkedHandle, PartialStripe, buffer_capacity, to_usize},
+    compressor::{BATCH_BYTES, Compressed, Compressor},
+    encrypt::{ExtentEncryptor, encrypt_excerpts, excerpt_stripe},
+    memory::{ParkedHandle, PartialStripe, WriteReservation, buffer_capacity, to_usize},
     open_packs::{PackWriters, Slot},
     operations::Operation,
-    pack_format::{BLOCK_BYTES, extent_bytes_max},
+    pack_format::{BLOCK_BYTES, ExcerptWriter, extent_bytes_max},
     request::PutHeader,
-    stripe_writer::{StripePlan, StripeWriter, compute, too_large_error},
+    stripe_writer::{StoredStripe, StripePlan, StripeWriter, compute, too_large_error},
 };
 
 /// The excerpts of an upload are outside the memory budget. An object that needs more stays loose,
@@ -64,6 +65,7 @@ struct Output {
     cluster: Arc<Cluster>,
     encryptor: WriteEncryptor,
     compressor: Box<Compressor>,
+    extent: ExtentEncryptor,
     stripes: StripeWriter,
     partial: PartialStripe,
     /// The partial stripe between two calls of `write`.
@@ -213,7 +215,7 @@ impl Upload {
                 .encryptor
                 .with_attributes(late_attributes.get().map_or(&[], Vec::as_slice))?;
         }
-        let member = output.compressor.end_member(&mut output.partial.content);
+        let member = output.compressor.finish(&mut output.partial.content);
         if member.size_bytes != self.size_bytes {
             let message = "an earlier part of the upload was interrupted; nothing was stored";
             return Err(RequestError::new(Class::Bug, ErrorCode::Internal, message));
@@ -235,18 +237,14 @@ impl Upload {
         let (content_id, mut encryption) =
             output
                 .encryptor
-                .commit_metadata(digest, member.size_bytes, member.extent.length);
+                .commit_metadata(digest, member.size_bytes, member.extent_bytes);
         let profile = &output.stripes.plan.profile;
         // An object that must move to a pack profile is copied in any case.
-        if member.extent.length >= STANDALONE_BYTES_MIN
+        if member.extent_bytes >= STANDALONE_BYTES_MIN
             && profile.pack_profile.is_none()
             && !output.compressor.omits_excerpts()
         {
             encryption.pack_state = PackState::Standalone;
-            output
-                .partial
-                .content
-                .extend(take(&mut output.compressor).finish());
         }
         let object = ObjectLabel {
             size_bytes: member.size_bytes,
@@ -257,14 +255,17 @@ impl Upload {
             coordinator: self.committer.signer_name(),
             encryption,
         };
-        output.send_full_stripes().await?;
+        let (stripe, reservation) = output.last_stripe(&member).await?;
         // Recovery ignores a write with several stripes.
         self.slot = self.slot.take().filter(|_| output.stripes.is_empty());
         output.stripes.pinned = self
             .slot
             .as_ref()
             .and_then(|slot| slot.placement(object.size_bytes));
-        output.send_stripe(Some(object.clone())).await?;
+        output
+            .stripes
+            .send(stripe, Some(object.clone()), reservation)
+            .await?;
         Ok(object)
     }
 
@@ -320,6 +321,7 @@ impl Upload {
             cluster: cluster.clone(),
             encryptor,
             compressor: Box::default(),
+            extent: ExtentEncryptor::default(),
             stripe_bytes_max: stripes.capacity().min(to_usize(extent_bytes_max)),
             stripes,
             partial: PartialStripe::default(),
@@ -358,25 +360,54 @@ impl Output {
     async fn send_full_stripes(&mut self) -> Result<(), RequestError> {
         while self.partial.content.len() > self.stripes.capacity() {
             let rest = self.partial.content.split_off(self.stripes.capacity());
-            self.send_stripe(None).await?;
+            let (stripe, reservation) = self.encrypt_partial(false).await?;
+            self.stripes.send(stripe, None, reservation).await?;
             self.partial.content = rest;
         }
         Ok(())
     }
 
-    /// Sends the partial stripe. `object` is set only for the last one.
-    async fn send_stripe(&mut self, object: Option<ObjectLabel>) -> Result<(), RequestError> {
+    /// Sends all stripes but the last one, and returns that. The excerpt follows the extent.
+    async fn last_stripe(
+        &mut self,
+        content: &Compressed,
+    ) -> Result<(StoredStripe, WriteReservation), RequestError> {
+        self.send_full_stripes().await?;
+        let (mut stripe, reservation) = self.encrypt_partial(true).await?;
+        let mut writer = ExcerptWriter::default();
+        if !writer.add(0, &content.excerpt) {
+            return Ok((stripe, reservation));
+        }
+        let excerpts = writer.finish();
+        let excerpt_bytes = excerpts.len() as u64;
+        // The catalog limits the stored size, because quotas count the size of the content.
+        if content.extent_bytes + excerpt_bytes > 2 * content.size_bytes {
+            return Ok((stripe, reservation));
+        }
+        let key = &self.encryptor.content_key;
+        let total_bytes = stripe.bytes.len() as u64 + stored_bytes(excerpt_bytes);
+        if total_bytes > self.cluster.options.stripe_bytes {
+            self.stripes.send(stripe, None, reservation).await?;
+            return Ok((excerpt_stripe(key, &excerpts), WriteReservation::default()));
+        }
+        let encrypted = encrypt_excerpts(key, &stripe.salt, &excerpts);
+        stripe.bytes.reserve_exact(encrypted.len());
+        stripe.bytes.extend_from_slice(&encrypted);
+        Ok((stripe, reservation))
+    }
+
+    /// Takes the partial stripe, and returns its ciphertext and its memory.
+    async fn encrypt_partial(
+        &mut self,
+        is_last: bool,
+    ) -> Result<(StoredStripe, WriteReservation), RequestError> {
         self.reserve_memory(0).await?;
         let partial = take(&mut self.partial);
+        let key = &self.encryptor.content_key;
         let stripe = self
-            .stripes
-            .encrypt(
-                &self.encryptor.content_key,
-                partial.content,
-                object.is_some(),
-            )
-            .await?;
-        self.stripes.send(stripe, object, partial.reservation).await
+            .extent
+            .encrypt(&self.cluster, key, partial.content, is_last);
+        Ok((stripe.await?, partial.reservation))
     }
 
     /// Reserves memory for the partial stripe and `more_bytes`.

@@ -68,9 +68,51 @@ pub async fn read_back_stripe(
     throttle(read_bytes).await?;
     // The stripe is in memory as it was read and as it is encoded again.
     let _reservation = cluster.reserve_read_memory(2 * read_bytes).await?;
+    let shards = read_back_shards(cluster, committed, stripe, code.data()).await?;
+    let coder = cluster.coder(code);
+    let committed = committed.clone();
+    let check = move || check_stripe(&coder, &committed, stripe, &shards);
+    blocking(cluster.env.as_ref(), check)
+        .await
+        .ok_or_else(shutdown_error)?
+        .map_err(|reason| VerifyError::Invalid(format!("stripe {stripe}: {reason}")))
+}
+
+/// Verifies that all durable shards of a stripe are on their volumes, match the Merkle root and have the
+/// right label. Their data does not cross the network, so the caller must know that the root is correct.
+pub async fn check_shards(
+    cluster: &Arc<Cluster>,
+    committed: &CommittedVersion,
+    stripe: StripeIndex,
+) -> Result<(), VerifyError> {
+    let label = committed.shard_label(stripe).encode();
+    for (header, _) in read_back_shards(cluster, committed, stripe, 0).await? {
+        if header.label != label {
+            return Err(VerifyError::Invalid(format!(
+                "shard {} has a wrong label",
+                header.id
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the header of each durable shard of a stripe, and the data of the `data_count` nearest ones.
+async fn read_back_shards(
+    cluster: &Arc<Cluster>,
+    committed: &CommittedVersion,
+    stripe: StripeIndex,
+    data_count: usize,
+) -> Result<Vec<(ShardHeader, Option<Bytes>)>, VerifyError> {
+    let record = &committed.commit.stripes[stripe.0 as usize];
     let layout = cluster.recent_layout().await?;
     let mut reads = Vec::new();
-    for (volume, shard) in record.placement.iter().take(code.total()).zip(0_u8..) {
+    for (volume, shard) in record
+        .placement
+        .iter()
+        .take(committed.commit.code.total())
+        .zip(0_u8..)
+    {
         // The catalog checks the durability target without the other shards.
         if record.persisted & (1 << shard) != 0 {
             reads.push(ShardRead {
@@ -88,21 +130,13 @@ pub async fn read_back_stripe(
             cluster,
             &layout,
             read,
-            position < code.data(),
+            position < data_count,
         ));
     }
-    let responses = join_all(calls).await;
-    let mut shards = Vec::new();
-    for (read, response) in reads.iter().zip(responses) {
-        shards.push(response.map_err(|error| shard_error(read, error))?);
-    }
-    let coder = cluster.coder(code);
-    let committed = committed.clone();
-    let check = move || check_stripe(&coder, &committed, stripe, &shards);
-    blocking(cluster.env.as_ref(), check)
-        .await
-        .ok_or_else(shutdown_error)?
-        .map_err(|reason| VerifyError::Invalid(format!("stripe {stripe}: {reason}")))
+    let responses = reads.iter().zip(join_all(calls).await);
+    responses
+        .map(|(read, response)| response.map_err(|error| shard_error(read, error)))
+        .collect()
 }
 
 /// Returns the header of a shard. Its data is either returned too, or verified by its node.
@@ -175,9 +209,10 @@ fn check_stripe(
         .data_shards(&slots)
         .map_err(|error| error.to_string())?;
     let stripe_bytes = to_usize(record.stripe_bytes);
-    let joined = Bytes::from(data_shards.concat()).slice(..stripe_bytes);
+    let stored =
+        || deinterleave(&data_shards, stripe_bytes).expect("entire shards cover the stripe");
     let label = committed.shard_label(stripe);
-    let expected = stripe::encode(coder, commit.write_id, stripe, &label, joined)
+    let expected = stripe::encode(coder, commit.write_id, stripe, &label, stored())
         .map_err(|error| error.message)?;
     if expected.root != record.shard_root {
         return Err("encoding the data does not reproduce the Merkle root".to_owned());
@@ -195,6 +230,5 @@ fn check_stripe(
         }
     }
     drop(expected);
-    let stored = deinterleave(commit.code, &data_shards, stripe_bytes);
-    Ok(stored.expect("entire shards cover the stripe").into())
+    Ok(stored().into())
 }

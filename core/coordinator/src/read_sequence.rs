@@ -18,12 +18,15 @@
 
 use std::{collections::VecDeque, ops::Range, sync::Arc, time::Duration};
 
-use pacsvault_model::{catalog::CommittedVersion, ids::StripeIndex};
+use pacsvault_model::{
+    catalog::{CommittedVersion, Section},
+    ids::StripeIndex,
+    limits::SHARDS_MAX,
+};
 use pacsvault_ports::{env::MonoTime, peer::RequestError, trace_context::current_actor};
 
 use crate::{
     coordinator::Coordinator,
-    decrypt::stored_ranges,
     fetch::Verification,
     get::Download,
     stripe_part::{PartFetch, StripePart},
@@ -157,7 +160,13 @@ impl ReadSequence {
         let mut range = first.range.clone();
         let mut count = 1;
         for next in self.planned.iter().take(BATCH_MEMBERS_MAX).skip(1) {
-            let adjoins = next.range.start <= range.end && range.start <= next.range.end;
+            // Members are padded to whole rows.
+            let gap_bytes = next
+                .range
+                .start
+                .max(range.start)
+                .saturating_sub(next.range.end.min(range.end));
+            let adjoins = gap_bytes < SHARDS_MAX as u64;
             let union = range.start.min(next.range.start)..range.end.max(next.range.end);
             if source(next) != source(first)
                 || !adjoins
@@ -229,12 +238,14 @@ impl Iterator for ReadSequence {
 /// Returns the ranges that a download of all of `version` fetches. The record has not been
 /// authenticated yet, but the download does that before it uses the data.
 fn plan_ranges(position: usize, version: &CommittedVersion) -> Vec<PlannedRange> {
-    let to_planned = |(stripe, range)| PlannedRange {
+    let to_planned = |section: Section| PlannedRange {
         position,
-        stripe,
-        range,
+        stripe: section.stripe,
+        range: section.stored,
     };
-    stored_ranges(&version.commit)
+    version
+        .commit
+        .extent_sections()
         .into_iter()
         .map(to_planned)
         .collect()

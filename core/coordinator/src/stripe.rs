@@ -28,6 +28,7 @@ use pacsvault_model::{
     codec::Coder,
     encryption::Salt,
     ids::{Digest, NodeId, ShardIndex, SiteName, StripeIndex, VolumeId, WriteId},
+    interleave::interleave,
     layout::{
         DurabilityTarget, Layout, Profile,
         placement::{self, Placer},
@@ -62,21 +63,23 @@ pub struct EncodedStripe {
     pub shards: Vec<(ShardHeader, Bytes)>,
 }
 
-/// Erasure codes an encrypted stripe, and computes its digests, checksums and Merkle proofs. This
-/// function is pure and CPU-bound.
+/// Interleaves and erasure codes an encrypted stripe, and computes its digests, checksums and Merkle
+/// proofs. This function is pure and CPU-bound.
 pub fn encode(
     coder: &Coder,
     write_id: WriteId,
     stripe: StripeIndex,
     label: &Label,
-    content: Bytes,
+    content: Vec<u8>,
 ) -> Result<EncodedStripe, RequestError> {
     let stripe_bytes = content.len() as u64;
     let code = coder.code();
     let internal_error =
         |message: String| RequestError::new(Class::Bug, ErrorCode::Internal, message);
+    let interleaved = interleave(code, &content);
+    drop(content);
     let shards = coder
-        .encode(content)
+        .encode(interleaved.into())
         .map_err(|error| internal_error(format!("cannot encode stripe {stripe}: {error}")))?;
     let (root, headers) = build_headers(
         write_id,
@@ -179,11 +182,13 @@ impl WriteProgress {
 /// flight keep `memory` reserved.
 ///
 /// The `pinned` placement is tried first, unless failures have begun or ended since it was chosen.
+/// Otherwise, `seed` selects the volumes.
 pub async fn persist(
     cluster: &Arc<Cluster>,
     encoded: EncodedStripe,
     requirement: &DurabilityRequirement<'_>,
     memory: &Arc<WriteReservation>,
+    seed: WriteId,
     pinned: Option<PinnedPlacement>,
 ) -> Result<WrittenStripe, RequestError> {
     let profile = requirement.profile;
@@ -224,7 +229,7 @@ pub async fn persist(
                 {
                     pinned.volumes.clone()
                 }
-                _ => placer.place(id.write_id, id.stripe),
+                _ => placer.place(seed, id.stripe),
             }
         }
         // Placement may have failed only because of the volumes that this coordinator avoids. Fetch

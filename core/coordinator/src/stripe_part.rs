@@ -58,7 +58,7 @@ impl StripePart {
 
     /// Returns the memory needed to fetch the part and to reconstruct its missing shards.
     pub fn memory_bytes(&self) -> u64 {
-        // Restoring the order of the cells copies the part.
+        // Deinterleaving copies the part.
         2 * self.fetched_bytes + 1024
     }
 

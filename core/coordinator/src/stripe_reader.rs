@@ -23,13 +23,13 @@
 use std::{collections::VecDeque, ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use pacsvault_keys::{ContentKey, Error};
-use pacsvault_model::{catalog::CommittedVersion, encryption::content_bytes, ids::StripeIndex};
+use pacsvault_keys::Error;
+use pacsvault_model::{catalog::CommittedVersion, ids::StripeIndex};
 use pacsvault_ports::{peer::RequestError, trace_context::current_actor};
 
 use crate::{
     cluster::Cluster,
-    decrypt::{Decryptor, frame_range},
+    decrypt::{Decryptor, Encrypted},
     fetch::{FetchError, Verification},
     memory::{PIECE_BYTES_MAX, ParkedHandle, READ_EVICTION_DELAY, ReadBuffer, ReadReservation},
     read_share::ReadShare,
@@ -44,8 +44,8 @@ const PART_BYTES_MIN: u64 = PIECE_BYTES_MAX as u64;
 pub struct StripeSource {
     pub cluster: Arc<Cluster>,
     pub committed: Arc<CommittedVersion>,
-    /// The data key. Without it, readers return the stored bytes.
-    pub key: Option<ContentKey>,
+    /// What readers decrypt. Without it, they return the stored bytes.
+    pub encrypted: Option<Encrypted>,
     share: Option<ReadShare>,
 }
 
@@ -54,24 +54,24 @@ impl StripeSource {
     pub fn new(
         cluster: Arc<Cluster>,
         committed: Arc<CommittedVersion>,
-        key: Option<ContentKey>,
+        encrypted: Option<Encrypted>,
     ) -> Self {
         Self {
             share: current_actor().and_then(|actor| cluster.memory.read_shares.of(&actor)),
             cluster,
             committed,
-            key,
+            encrypted,
         }
     }
 
-    /// Starts to read `range` of the write's plaintext or, without a key, of its stored bytes. For
+    /// Starts to read `range` of the plaintext or, without a key, of the stored bytes of the write. For
     /// a member, the write is its pack.
     pub fn read(&self, range: Range<u64>) -> StripeReader {
         let mut reader = StripeReader {
             cluster: self.cluster.clone(),
             committed: self.committed.clone(),
-            decryptor: self.key.clone().map(Decryptor::new),
-            verification: if self.key.is_some() {
+            decryptor: self.encrypted.clone().map(Decryptor::new),
+            verification: if self.encrypted.is_some() {
                 Verification::Deferred
             } else {
                 Verification::Digest
@@ -226,7 +226,7 @@ impl StripeReader {
             let Some(decryptor) = &mut self.decryptor else {
                 return Ok(Some(piece));
             };
-            let mut content = decryptor.decrypt(&self.committed.commit, piece)?;
+            let mut content = decryptor.decrypt(piece)?;
             content.truncate(usize::try_from(self.range.end - self.position).unwrap_or(usize::MAX));
             // The content is empty if the piece ended inside a frame. The next piece continues it.
             if !content.is_empty() {
@@ -242,34 +242,19 @@ impl StripeReader {
     fn restart(&mut self) {
         self.prefetched.clear();
         self.pending.clear();
-        let commit = &self.committed.commit;
-        let stripes = if self.decryptor.is_some() {
-            commit.content_stripes()
-        } else {
-            &commit.stripes[..]
-        };
-        let mut stripe_range = 0..0;
         let remaining = self.position..self.range.end;
-        for (stripe, index) in stripes.iter().zip((0_u32..).map(StripeIndex)) {
-            let length = if self.decryptor.is_some() {
-                content_bytes(stripe.stripe_bytes)
-            } else {
-                stripe.stripe_bytes
-            };
-            stripe_range = stripe_range.end..stripe_range.end + length;
-            let from = remaining.start.max(stripe_range.start);
-            let to = remaining.end.min(stripe_range.end);
-            if from >= to {
-                continue;
+        if let Some(decryptor) = &mut self.decryptor {
+            self.pending = decryptor.seek(remaining);
+            return;
+        }
+        let mut start = 0;
+        for (index, stripe) in (0..).map(StripeIndex).zip(&self.committed.commit.stripes) {
+            let from = remaining.start.max(start);
+            let to = remaining.end.min(start + stripe.stripe_bytes);
+            if from < to {
+                self.pending.push_back((index, from - start..to - start));
             }
-            let mut fetch_range = from - stripe_range.start..to - stripe_range.start;
-            if let Some(decryptor) = &mut self.decryptor {
-                if self.pending.is_empty() {
-                    decryptor.seek(index, fetch_range.start);
-                }
-                fetch_range = frame_range(fetch_range, stripe.stripe_bytes);
-            }
-            self.pending.push_back((index, fetch_range));
+            start += stripe.stripe_bytes;
         }
     }
 

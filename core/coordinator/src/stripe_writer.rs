@@ -1,4 +1,4 @@
-//! Encrypts, interleaves, encodes and stores the stripes of one write: an upload, a pack or a
+//! Encodes and stores the stripes of one write: an upload, a pack or a
 //! re-encoding.
 //!
 //! # Invariants
@@ -6,19 +6,16 @@
 //! - At most one transfer window of stripes is in flight.
 //! - A stripe in flight keeps its memory reserved until all of its shard requests have ended,
 //!   including slow requests that the write no longer waits for.
-//! - The salt of a stripe is derived from the plaintext that it encrypts.
 //! - The commit record lists the stripes in the order in which they were sent.
 
-use std::{collections::VecDeque, mem::take, sync::Arc};
+use std::{collections::VecDeque, sync::Arc};
 
 use futures::channel::oneshot;
-use pacsvault_keys::ContentKey;
 use pacsvault_model::{
     catalog::{CommitRecord, StripeRecord},
-    encryption::{Salt, content_bytes},
-    ids::{Digest, LayoutVersion, ObjectKey, StripeIndex, WriteId},
-    interleave::interleave,
-    layout::Profile,
+    encryption::{PackState, Salt, content_bytes},
+    ids::{LayoutVersion, ObjectKey, StripeIndex, WriteId},
+    layout::{Profile, placement::study_seed},
     limits::STRIPES_MAX,
     shard::{Label, ObjectLabel},
 };
@@ -59,8 +56,6 @@ pub struct StoredStripe {
 pub struct StripeWriter {
     cluster: Arc<Cluster>,
     pub plan: Arc<StripePlan>,
-    /// Has consumed the plaintext of all encrypted stripes.
-    hasher: Box<blake3::Hasher>,
     next_stripe: u32,
     in_flight: VecDeque<oneshot::Receiver<PersistResult>>,
     durable: Vec<StripeRecord>,
@@ -101,7 +96,6 @@ impl StripeWriter {
         Self {
             cluster,
             plan: Arc::new(plan),
-            hasher: Box::default(),
             next_stripe: 0,
             in_flight: VecDeque::new(),
             durable: Vec::new(),
@@ -113,14 +107,6 @@ impl StripeWriter {
     /// Returns the number of plaintext bytes in a full stripe.
     pub fn capacity(&self) -> usize {
         to_usize(content_bytes(self.cluster.options.stripe_bytes))
-    }
-
-    /// Returns the size and the digest of the plaintext that has been encrypted.
-    pub fn plaintext(&self) -> (u64, Digest) {
-        (
-            self.hasher.count(),
-            Digest(*self.hasher.finalize().as_bytes()),
-        )
     }
 
     /// Reserves memory for `bytes` of a stripe that may grow to `bytes_max`. The reservation covers
@@ -163,28 +149,16 @@ impl StripeWriter {
         Ok(reservation)
     }
 
-    /// Encrypts the next stripe. `is_last` marks the end of the plaintext.
-    pub async fn encrypt(
-        &mut self,
-        key: &ContentKey,
-        plaintext: Vec<u8>,
-        is_last: bool,
-    ) -> Result<StoredStripe, RequestError> {
-        let index = StripeIndex(self.next_stripe);
-        let key = key.clone();
-        let mut hasher = take(&mut self.hasher);
-        let (hasher, stripe) = compute(&self.cluster, plaintext.len(), move || {
-            let offset = hasher.count();
-            let prefix_digest = Digest(*hasher.update(&plaintext).finalize().as_bytes());
-            let salt = key.salt(&prefix_digest, plaintext.len());
-            let bytes = key
-                .stripe_key(index, &salt, offset)
-                .encrypt(&plaintext, is_last);
-            (hasher, StoredStripe { bytes, salt })
-        })
-        .await?;
-        self.hasher = hasher;
-        Ok(stripe)
+    pub fn next_index(&self) -> StripeIndex {
+        StripeIndex(self.next_stripe)
+    }
+
+    /// Adds the next stripe, which the caller has already made durable.
+    pub async fn add_durable(&mut self, stripe: StripeRecord) -> Result<(), RequestError> {
+        self.wait_until_in_flight_below(1).await?;
+        self.next_stripe += 1;
+        self.durable.push(stripe);
+        Ok(())
     }
 
     /// Erasure codes the next stripe and starts to write its shards. `object` is set only for the
@@ -204,15 +178,22 @@ impl StripeWriter {
         let plan = self.plan.clone();
         let coder = cluster.coder(plan.profile.code);
         let write_id = plan.write_id;
+        // Packing joins the loose instances of a study on the volumes that they share.
+        let is_joinable = object.as_ref().is_some_and(|object| {
+            object.encryption.pack_state == PackState::Loose && plan.key.is_instance()
+        });
+        let seed = if is_joinable && index.0 == 0 {
+            study_seed(&plan.key)
+        } else {
+            write_id
+        };
         let label = Label {
             key: plan.key.clone(),
             salt: stripe.salt,
             object,
         };
         let encoded = compute(&cluster, stripe.bytes.len(), move || {
-            let interleaved = interleave(coder.code(), &stripe.bytes);
-            drop(stripe);
-            stripe::encode(&coder, write_id, index, &label, interleaved.into())
+            stripe::encode(&coder, write_id, index, &label, stripe.bytes)
         })
         .await??;
         self.wait_until_in_flight_below(cluster.transfer_window())
@@ -229,6 +210,7 @@ impl StripeWriter {
                 encoded,
                 &requirement,
                 &Arc::new(reservation),
+                seed,
                 pinned,
             )
             .await;

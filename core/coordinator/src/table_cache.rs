@@ -1,5 +1,5 @@
-//! Caches parts of the block tables of large members. The plaintext of a pack never changes, so
-//! entries are never invalidated.
+//! Caches parts of the block tables of large members. An extent never changes, so entries
+//! are never invalidated.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,7 +12,7 @@ const ENTRIES_MAX: usize = 128;
 /// so long that one more round trip does not matter.
 const ENTRY_BYTES_MAX: usize = 128 << 10;
 
-/// Identifies a range of the plaintext of a pack.
+/// Identifies a range of an extent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TableKey {
     pub pack_id: WriteId,

@@ -1,21 +1,22 @@
-//! Encryption of object content. Each stripe is encrypted in frames, so that a byte range can be
+//! Encryption of object content. Each section is encrypted in frames, so that a byte range can be
 //! decrypted without reading the whole object.
 //!
-//! Each write generates a random data key ([`ContentKey`]), from which the key of each stripe is
-//! derived. Integers are big-endian.
+//! Each write generates a random data key ([`ContentKey`]), from which the key of its extent is
+//! derived. A pack stores that key, so packing leaves the frames unchanged. Integers are big-endian.
 //!
 //! ```text
 //! salt        first 16 bytes of HMAC(derive(data key, "salts"),
-//!                 BLAKE3 of the content up to the end of this stripe, stripe length as u64)
-//! stripe key  derive(data key, "pack stripe", stripe index as u32 || salt || offset as u64)
-//! frame       AES-256-GCM of 65,520 bytes (fewer in a stripe's last frame), then the tag
-//! nonce       1 byte: 1 in the object's last frame, otherwise 0; 7 zero bytes;
-//!                 index of the frame within its stripe as u32
+//!                 BLAKE3 of the extent up to the end of this section, section length as u64)
+//! extent key  derive(data key, "extent", salt of the first section)
+//! section key derive(extent key, "section", offset as u64 || salt), without a salt at offset 0
+//! frame       AES-256-GCM of 65,520 bytes (fewer in a section's last frame), then the tag
+//! nonce       1 byte: 1 in the extent's last frame, otherwise 0; 7 zero bytes;
+//!                 index of the frame within its section as u32
 //! ```
 //!
 //! # Invariants
 //!
-//! - A stripe key depends on the plaintext that it encrypts. A key and nonce are therefore never
+//! - A section key depends on the plaintext that it encrypts. A key and nonce are therefore never
 //!   used for two different plaintexts, even if a cloned machine generates the same data key twice.
 //! - A frame decrypts only if it is complete, is at its original position, and has the correct
 //!   last-frame flag. Modified, reordered, spliced or truncated content therefore fails
@@ -24,7 +25,7 @@
 use aws_lc_rs::aead::{Aad, LessSafeKey, NONCE_LEN, Nonce};
 use pacsvault_model::{
     encryption::{FRAME_BYTES, Salt, TAG_BYTES, stored_bytes},
-    ids::{Digest, StripeIndex},
+    ids::Digest,
 };
 
 use crate::{Error, message::cipher, secret::Secret};
@@ -45,33 +46,48 @@ const fn as_usize(value: u64) -> usize {
 pub struct ContentKey(pub(crate) Secret);
 
 impl ContentKey {
-    /// Computes the salt of a stripe that contains `plaintext_len` bytes.
+    /// Computes the salt of a section that contains `plaintext_len` bytes.
     ///
-    /// `prefix_digest` is the BLAKE3 digest of the content from its first byte to the end of this
-    /// stripe.
+    /// `prefix_digest` is the BLAKE3 digest of the plaintext from its first byte to the end of this
+    /// section.
     pub fn salt(&self, prefix_digest: &Digest, plaintext_len: usize) -> Salt {
         self.0
             .derive("salts", &[])
             .salt(&[&prefix_digest.0, &(plaintext_len as u64).to_be_bytes()])
     }
 
-    /// Derives the key of a content stripe that starts at `plaintext_offset` of its write.
-    ///
-    /// A reader computes that offset from the lengths of stripes that it does not read. If the key
-    /// did not depend on it, a record with forged lengths could shift a read into another member.
-    pub fn stripe_key(&self, stripe: StripeIndex, salt: &Salt, plaintext_offset: u64) -> StripeKey {
-        let data = [
-            &stripe.0.to_be_bytes()[..],
-            salt,
-            &plaintext_offset.to_be_bytes(),
-        ]
-        .concat();
-        StripeKey(cipher(&self.0.derive("pack stripe", &data)))
+    /// Derives the key of the extent whose first section has this salt.
+    pub fn extent_key(&self, salt: &Salt) -> ExtentKey {
+        ExtentKey(self.0.derive("extent", salt))
+    }
+
+    /// Derives the key of the excerpts that are in a stripe with this salt.
+    pub fn excerpt_key(&self, salt: &Salt) -> ExtentKey {
+        ExtentKey(self.0.derive("excerpts", salt))
     }
 }
 
-/// The AES-256-GCM key of one stripe.
-pub struct StripeKey(LessSafeKey);
+/// The key of the compressed content of one version, or of the excerpts of one write.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ExtentKey(pub(crate) Secret);
+
+impl ExtentKey {
+    /// Derives the key of the section that starts at `plaintext_offset` and is in a stripe with
+    /// `stripe_salt`. The first section can share a stripe with other extents, so it ignores that salt.
+    ///
+    /// A reader computes the offset from the lengths of stripes that it does not read. If the key
+    /// did not depend on it, a record with forged lengths could shift a read.
+    pub fn section_key(&self, stripe_salt: &Salt, plaintext_offset: u64) -> SectionKey {
+        let mut data = plaintext_offset.to_be_bytes().to_vec();
+        if plaintext_offset > 0 {
+            data.extend_from_slice(stripe_salt);
+        }
+        SectionKey(cipher(&self.0.derive("section", &data)))
+    }
+}
+
+/// The AES-256-GCM key of one section.
+pub struct SectionKey(LessSafeKey);
 
 fn nonce(frame: u32, is_last: bool) -> Nonce {
     let mut bytes = [0; NONCE_LEN];
@@ -80,9 +96,9 @@ fn nonce(frame: u32, is_last: bool) -> Nonce {
     Nonce::assume_unique_for_key(bytes)
 }
 
-impl StripeKey {
-    /// Encrypts a stripe and returns its concatenated frames. `is_last` must be true for the
-    /// object's last stripe.
+impl SectionKey {
+    /// Encrypts a section and returns its concatenated frames. `is_last` must be true for the
+    /// extent's last section.
     pub fn encrypt(&self, content: &[u8], is_last: bool) -> Vec<u8> {
         let length = usize::try_from(stored_bytes(content.len() as u64))
             .expect("the ciphertext is only slightly longer than the plaintext");
@@ -108,8 +124,8 @@ impl StripeKey {
 
     /// Decrypts one frame and appends the plaintext to `content`.
     ///
-    /// `frame_index` is the position of the frame in its stripe. `is_last` must be true only for
-    /// the object's last frame.
+    /// `frame_index` is the position of the frame in its section. `is_last` must be true only for
+    /// the extent's last frame.
     ///
     /// # Errors
     ///
@@ -146,13 +162,10 @@ mod tests {
 
     use super::*;
 
-    fn stripe_key_for(content: &[u8]) -> StripeKey {
+    fn section_key_for(content: &[u8]) -> SectionKey {
         let key = ContentKey(Secret::new([3; 32]));
-        key.stripe_key(
-            StripeIndex(0),
-            &key.salt(&Digest::of(content), content.len()),
-            0,
-        )
+        let salt = key.salt(&Digest::of(content), content.len());
+        key.extent_key(&salt).section_key(&salt, 0)
     }
 
     fn sample_content(length: usize) -> Vec<u8> {
@@ -161,7 +174,7 @@ mod tests {
             .collect()
     }
 
-    fn decrypt_frames(key: &StripeKey, frames: &[&[u8]]) -> Result<Vec<u8>, Error> {
+    fn decrypt_frames(key: &SectionKey, frames: &[&[u8]]) -> Result<Vec<u8>, Error> {
         let mut content = Vec::new();
         for (frame_index, frame) in (0_u32..).zip(frames) {
             key.decrypt(
@@ -178,7 +191,7 @@ mod tests {
     fn frames_decrypt_only_in_their_original_positions() {
         for length in [0, 1, 65_519, 65_520, 65_521, 200_000] {
             let content = sample_content(length);
-            let key = stripe_key_for(&content);
+            let key = section_key_for(&content);
             let stored = key.encrypt(&content, true);
             let frames: Vec<&[u8]> = stored.chunks(FRAME_LEN).collect();
             assert_eq!(
@@ -216,7 +229,7 @@ mod tests {
             flip in 1..=u8::MAX,
         ) {
             let content = sample_content(1_000);
-            let key = stripe_key_for(&content);
+            let key = section_key_for(&content);
             let mut stored = key.encrypt(&content, true);
             let position = position.index(stored.len());
             stored[position] ^= flip;
@@ -228,17 +241,17 @@ mod tests {
         /// A data key can repeat for different content if a machine is cloned, or if a client
         /// sends different bytes when it retries.
         #[test]
-        fn repeated_data_key_never_repeats_a_stripe_key(
+        fn repeated_data_key_never_repeats_a_section_key(
             left in proptest::collection::vec(0..2_u8, 1..5),
             right in proptest::collection::vec(0..2_u8, 1..5),
         ) {
             let key = ContentKey(Secret::new([3; 32]));
             let salt = |content: &[u8]| key.salt(&Digest::of(content), content.len());
             prop_assert_eq!(salt(&left) == salt(&right), left == right);
-            // Two stripes with the same plaintext and salt also have different keys.
+            // Two sections with the same plaintext and salt also have different keys.
             let salt = salt(&left);
             let [first, second] =
-                [0, 1].map(|stripe| key.stripe_key(StripeIndex(stripe), &salt, 0).encrypt(&left, true));
+                [0, 1].map(|offset| key.extent_key(&salt).section_key(&salt, offset).encrypt(&left, true));
             prop_assert_ne!(first, second);
         }
     }

@@ -47,7 +47,7 @@ use prost::Message;
 
 use crate::{
     Error,
-    content::ContentKey,
+    content::{ContentKey, ExtentKey},
     content_id, hex,
     member::{MemberContext, encrypted_len},
     message::{decrypt, encrypt},
@@ -447,6 +447,15 @@ impl Keyring {
         )))
     }
 
+    /// Returns the key of the extent of a version, which may be a member.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Self::decrypt_details`].
+    pub fn extent_key(&self, commit: &CommitRecord) -> Result<ExtentKey, Error> {
+        Ok(decrypt_own_details(self, commit)?.1)
+    }
+
     /// Decrypts the details of a version: its content digest, its document name and all of its
     /// attributes, sorted by tag.
     ///
@@ -455,7 +464,7 @@ impl Keyring {
     /// Returns [`Error::MissingGeneration`] if the keyring lacks a required generation, and
     /// [`Error::DecryptionFailed`] if decryption fails or the digest does not match the content ID.
     pub fn decrypt_details(&self, commit: &CommitRecord) -> Result<Details, Error> {
-        let mut details = decrypt_own_details(self, commit)?;
+        let (mut details, _) = decrypt_own_details(self, commit)?;
         for shared in [&commit.encryption.study, &commit.encryption.series] {
             let Some(study) = commit.key.study() else {
                 continue;
@@ -783,11 +792,12 @@ fn check_details_size(key: &ObjectKey, details: &Details) -> Result<(), Error> {
     }
 }
 
-/// Decrypts the details of a version without the attributes that it shares with other instances.
+/// Decrypts the details of a version without the attributes that it shares with other instances,
+/// and returns them with the key of its extent.
 pub(crate) fn decrypt_own_details(
     keyring: &Keyring,
     commit: &CommitRecord,
-) -> Result<Details, Error> {
+) -> Result<(Details, ExtentKey), Error> {
     let content_key = keyring.unwrap_content_key(&commit.key, &commit.encryption)?;
     let tenant_naming_key = keyring.naming_keys.key_of(&commit.key.tenant)?;
     let digest = content_id::to_digest(&tenant_naming_key, &commit.key, commit.content_id);
@@ -798,7 +808,11 @@ pub(crate) fn decrypt_own_details(
         size_bytes: commit.size_bytes,
         extent: commit.encryption.extent,
     };
-    context.decrypt(&commit.encryption.details)
+    let is_member = commit.encryption.pack_state == PackState::Member;
+    let (details, extent_key) = context.decrypt(&commit.encryption.details, is_member)?;
+    let salt = commit.stripes.first().map(|stripe| stripe.salt);
+    let derive_key = || content_key.extent_key(&salt.unwrap_or_default());
+    Ok((details, extent_key.unwrap_or_else(derive_key)))
 }
 
 /// Splits attributes into study, series and instance level, in that order. Omits the SOP Instance
@@ -957,7 +971,7 @@ impl WriteEncryptor {
         let encryption = Encryption {
             write_id: self.write_id,
             key: self.wrapped_key.clone(),
-            details: context.encrypt(&self.attributes.details),
+            details: context.encrypt(&self.attributes.details, None),
             study: self.attributes.encrypted_study.clone(),
             series: self.attributes.encrypted_series.clone(),
             extent,

@@ -50,7 +50,7 @@ mod tenant_keys;
 mod trust;
 
 pub use cache::Keys;
-pub use content::{ContentKey, StripeKey};
+pub use content::{ContentKey, ExtentKey, SectionKey};
 pub use error::Error;
 pub use file::KeyringFile;
 pub use keyring::{Keyring, RootKey, WriteEncryptor};

@@ -1,9 +1,10 @@
 //! The encrypted details of a version. The catalog stores them for every instance, so they are
-//! as short as possible: typically 10 bytes.
+//! as short as possible: typically 10 bytes, and 32 more for the extent key of a member.
 //!
 //! ```text
-//! details  tag (8) ‖ AES-256-CTR of the encoded instance-level attributes
-//! tag      truncated HMAC of the object key, digest, size, extent and encoded attributes
+//! details  tag (8) ‖ AES-256-CTR of the body
+//! body     extent key (only for a member) ‖ encoded instance-level attributes
+//! tag      truncated HMAC of the object key, digest, size, extent and body
 //! ```
 //!
 //! This is a synthetic IV (SIV) construction: the cipher key is derived from the tag.
@@ -25,8 +26,13 @@ use pacsvault_model::{
     pack::PackExtent,
 };
 use prost::encoding::{decode_varint, encode_varint};
+use zeroize::Zeroizing;
 
-use crate::{Error, content::ContentKey};
+use crate::{
+    Error,
+    content::{ContentKey, ExtentKey},
+    secret::Secret,
+};
 
 /// A forgery cannot be tested without the data key, so each attempt takes a change to the catalog
 /// and a read. A 64-bit tag is sufficient against that.
@@ -52,41 +58,54 @@ pub(crate) struct MemberContext<'a> {
 }
 
 impl MemberContext<'_> {
-    pub(crate) fn encrypt(&self, details: &Details) -> Bytes {
-        let mut encoded = encode(details);
+    pub(crate) fn encrypt(&self, details: &Details, extent_key: Option<&ExtentKey>) -> Bytes {
+        let extent_key = extent_key.map_or(&[][..], |key| key.0.expose());
+        let mut encoded = [extent_key, &encode(details)].concat();
         let tag = self.tag(&encoded);
         self.apply_keystream(&tag, &mut encoded);
         [&tag[..], &encoded].concat().into()
     }
 
-    pub(crate) fn decrypt(&self, details: &[u8]) -> Result<Details, Error> {
+    /// Returns the details, and the extent key if they belong to a member.
+    pub(crate) fn decrypt(
+        &self,
+        details: &[u8],
+        is_member: bool,
+    ) -> Result<(Details, Option<ExtentKey>), Error> {
         let (tag, ciphertext) = details
             .split_first_chunk::<TAG_BYTES>()
             .ok_or(Error::DecryptionFailed)?;
-        let mut encoded = ciphertext.to_vec();
+        let mut encoded = Zeroizing::new(ciphertext.to_vec());
         self.apply_keystream(tag, &mut encoded);
         verify_slices_are_equal(tag, &self.tag(&encoded)).map_err(|_| Error::DecryptionFailed)?;
         let mut input = encoded.as_slice();
+        let mut extent_key = None;
+        if is_member {
+            let (key, rest) = input.split_first_chunk().ok_or(Error::DecryptionFailed)?;
+            extent_key = Some(ExtentKey(Secret::new(*key)));
+            input = rest;
+        }
         let document = decode_document(&mut input);
         let mut attributes = Vec::new();
         while !input.is_empty() {
             attributes.push(decode_attribute(&mut input).ok_or(Error::DecryptionFailed)?);
         }
-        Ok(Details {
+        let details = Details {
             digest: self.digest,
             document,
             attributes,
-        })
+        };
+        Ok((details, extent_key))
     }
 
-    fn tag(&self, encoded_attributes: &[u8]) -> [u8; TAG_BYTES] {
+    fn tag(&self, body: &[u8]) -> [u8; TAG_BYTES] {
         let digest = self.pack_key.0.derive("member tag", &[]).digest(&[
             self.key.to_string().as_bytes(),
             &self.digest.0,
             &self.size_bytes.to_be_bytes(),
             &self.extent.offset.to_be_bytes(),
             &self.extent.length.to_be_bytes(),
-            encoded_attributes,
+            body,
         ]);
         std::array::from_fn(|index| digest[index])
     }

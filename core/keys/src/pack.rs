@@ -1,8 +1,8 @@
 //! Encryption of packs and of the metadata of their members.
 //!
-//! A pack is encrypted like any other object, with one data key. A member has no data key of its
-//! own, so key rotation rewraps one key per pack. [`Keyring::unwrap_content_key`] and
-//! [`Keyring::decrypt_details`] accept the records of both packs and members.
+//! The data key of a pack encrypts its excerpts and the details of its members, which contain the
+//! keys of their extents. Key rotation therefore rewraps one key per pack. [`Keyring::extent_key`] and
+//! [`Keyring::decrypt_details`] accept the records of both members and other versions.
 
 use bytes::Bytes;
 use pacsvault_model::{
@@ -13,7 +13,7 @@ use pacsvault_model::{
 
 use crate::{
     Error,
-    content::ContentKey,
+    content::{ContentKey, ExtentKey},
     content_id,
     keyring::{Keyring, WriteAttributes, WriteEncryptor, decrypt_own_details},
     member::MemberContext,
@@ -28,6 +28,7 @@ pub struct NewMember<'a> {
     /// The attributes of all levels.
     pub attributes: &'a [Attribute],
     pub extent: PackExtent,
+    pub extent_key: &'a ExtentKey,
 }
 
 /// The encrypted metadata of a new member.
@@ -72,7 +73,7 @@ pub fn member_details(
     source: &CommitRecord,
     extent: PackExtent,
 ) -> Result<Bytes, Error> {
-    let details = decrypt_own_details(keyring, source)?;
+    let (details, extent_key) = decrypt_own_details(keyring, source)?;
     let context = MemberContext {
         pack_key,
         key: &source.key,
@@ -80,7 +81,7 @@ pub fn member_details(
         size_bytes: source.size_bytes,
         extent,
     };
-    Ok(context.encrypt(&details))
+    Ok(context.encrypt(&details, Some(&extent_key)))
 }
 
 /// Encrypts the metadata of a new instance in the pack with the data key `pack_key`.
@@ -104,7 +105,7 @@ pub fn new_member(
     };
     Ok(MemberMetadata {
         content_id: content_id::from_digest(&tenant_naming_key, member.key, member.digest),
-        details: context.encrypt(&attributes.details),
+        details: context.encrypt(&attributes.details, Some(member.extent_key)),
         study: attributes.encrypted_study,
         series: attributes.encrypted_series,
     })

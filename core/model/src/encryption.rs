@@ -2,9 +2,9 @@
 //! module contains no plaintext keys and performs no cryptography. `core/keys` describes the key
 //! hierarchy.
 //!
-//! Content is compressed, encrypted and then erasure coded. A stripe is a sequence of frames of
-//! [`FRAME_BYTES`], of which the last may be shorter. Each frame ends with an authentication tag of
-//! [`TAG_BYTES`].
+//! Content is compressed, encrypted and then erasure coded. A stripe consists of
+//! [sections](crate::catalog::Section), each of which is a sequence of frames of [`FRAME_BYTES`].
+//! The last frame of a section may be shorter. Each frame ends with a tag of [`TAG_BYTES`].
 //!
 //! # Invariants
 //!
@@ -27,32 +27,37 @@ pub const FRAME_BYTES: u64 = CHUNK_BYTES as u64;
 /// The size in bytes of the AES-GCM tag that authenticates a frame.
 pub const TAG_BYTES: u64 = 16;
 pub const SALT_BYTES: usize = 16;
+/// The size in bytes of the key of an extent, which the details of a member contain.
+pub const EXTENT_KEY_BYTES: usize = 32;
 /// The size in bytes of a key generation number. Data that is encrypted with a tenant key starts
 /// with the generation of that key, in big-endian order.
 pub const GENERATION_BYTES: usize = 4;
 
-/// A public value that makes the key of a stripe unique to the stripe's content.
+/// A public value that makes the key of a section unique to its content.
 pub type Salt = [u8; SALT_BYTES];
 
-/// Returns the number of content bytes in an encrypted stripe of `stored` bytes.
+/// Returns the number of content bytes in a section of `stored` bytes.
 pub fn content_bytes(stored: u64) -> u64 {
     stored.saturating_sub(stored.div_ceil(FRAME_BYTES) * TAG_BYTES)
 }
 
-/// Returns the encrypted size of a stripe with `content` bytes of content. An empty stripe still
+/// Returns the encrypted size of a section with `content` bytes of content. An empty one still
 /// has one frame.
 pub fn stored_bytes(content: u64) -> u64 {
     content + content.div_ceil(FRAME_BYTES - TAG_BYTES).max(1) * TAG_BYTES
 }
 
-/// The range of a write's plaintext that holds the compressed content of one version.
+/// The location of the compressed content of one version.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PackExtent {
+    /// The position of its first frame in the concatenated stripes of the write.
     pub offset: u64,
+    /// Its length before encryption.
     pub length: u64,
 }
 
 impl PackExtent {
+    /// Returns the range that the extent would occupy without its authentication tags.
     pub fn range(self) -> Range<u64> {
         self.offset..self.offset.saturating_add(self.length)
     }

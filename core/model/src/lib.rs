@@ -33,6 +33,7 @@ mod error;
 pub mod health;
 pub mod ids;
 pub mod interleave;
+pub mod join;
 pub mod layout;
 pub mod limits;
 pub mod merkle;

@@ -54,7 +54,7 @@ pub struct ShardHeader {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Label {
     pub key: ObjectKey,
-    /// The salt of the stripe's encryption key.
+    /// The salt of the stripe.
     pub salt: Salt,
     /// Set only in the last stripe of an object. A write that was interrupted before its last
     /// stripe therefore has no label with this field.

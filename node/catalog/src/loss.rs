@@ -12,9 +12,9 @@ use std::collections::BTreeSet;
 use pacsvault_model::{
     catalog::{CommitRecord, CommittedVersion, Error, Rejection, View, approval::COMMANDS_MAX},
     documents::CORRECTION,
-    ids::{ObjectKey, StripeIndex, Tenant, VersionNumber, VolumeId, WriteId},
+    ids::{ObjectKey, Tenant, VersionNumber, VolumeId, WriteId},
     layout::{Layout, NodeState, VolumeState},
-    pack::{is_member, is_pack_key},
+    pack::is_pack_key,
 };
 
 use crate::{durability::persisted_shards, keys, objects, packs, repair};
@@ -29,13 +29,9 @@ pub(crate) fn is_lost(
     layout: &Layout,
     commit: &CommitRecord,
 ) -> Result<bool, Error> {
-    let extent = is_member(commit).then(|| commit.encryption.extent.range());
     let needed = commit.code.data();
-    for (index, (range, stripe)) in (0..).zip(commit.content_ranges().zip(&commit.stripes)) {
-        if extent
-            .as_ref()
-            .is_some_and(|extent| extent.end <= range.start || range.end <= extent.start)
-        {
+    for (index, stripe) in commit.required_stripes() {
+        if index.0 as usize == commit.content_stripes().len() {
             continue;
         }
         let intact = persisted_shards(stripe)
@@ -43,7 +39,7 @@ pub(crate) fn is_lost(
         if intact.count() >= needed {
             continue;
         }
-        let quarantine = keys::quarantined(commit.write_id, StripeIndex(index));
+        let quarantine = keys::quarantined(commit.write_id, index);
         if count_remaining(layout, &stripe.placement) < needed || view.get(&quarantine)?.is_some() {
             return Ok(true);
         }

@@ -17,7 +17,7 @@
 //! |---|---|
 //! | `local` | The clock, and the rows of [`History::store`] |
 //! | `N.catalog` | The checkpoint of segment N |
-//! | `N.journal` | Its header, and its entries in the format of the log store |
+//! | `N.journal` | Its header, its notes, and its entries in the format of the log store |
 //! | `scratch-*` | The working copies of a rewind |
 
 use std::{
@@ -56,6 +56,8 @@ const LOCAL_STORE: &str = "local";
 pub(crate) const SCRATCH_PREFIX: &str = "scratch-";
 const CLOCK: &[u8] = b"#clock";
 const HEADER: &[u8] = b"#header";
+/// Followed by the number of the note within its journal.
+const NOTE: &[u8] = b"#note";
 
 /// A reading of the node's own clocks. No field ever decreases while the node runs.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
@@ -244,6 +246,38 @@ impl History {
         &self.store
     }
 
+    /// Durably adds `note` to the newest segment, where it stays for the window and survives a rewind.
+    /// Returns `false` if there is no segment yet. Calls must not overlap.
+    pub fn add_note(&self, note: Vec<u8>) -> Result<bool, KvError> {
+        let Some(store) = self.journal_store() else {
+            return Ok(false);
+        };
+        let last = store.last(NOTE, &note_key(u64::MAX))?;
+        let last_number = last.and_then(|(key, _)| key.last_chunk().copied());
+        let mut batch = Batch::default();
+        batch.put(
+            note_key(last_number.map_or(0, u64::from_be_bytes) + 1),
+            note,
+        );
+        // CRASH(history.5): the caller deletes what the note replaces only after this write has returned.
+        crash::point("history.5");
+        store.write(batch, Durability::Synced)?;
+        Ok(true)
+    }
+
+    /// Calls `visit` with each note of a stopped node, starting with the newest one.
+    pub fn visit_notes(&self, mut visit: impl FnMut(&[u8])) -> Result<(), KvError> {
+        for segment in self.segments().iter().rev() {
+            let store = self.directory.open(&segment.journal_name())?;
+            let mut end = note_key(u64::MAX);
+            while let Some((key, note)) = store.last(NOTE, &end)? {
+                visit(&note);
+                end = key;
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the latest erasure whose data is in none of the segments.
     pub fn swept(&self) -> ErasurePoint {
         let earlier = |left: ErasurePoint, right: ErasurePoint| ErasurePoint {
@@ -333,11 +367,7 @@ impl History {
 
     /// Makes the recorded entries durable.
     pub(crate) fn flush(&self) -> Result<(), KvError> {
-        let store = self
-            .journal
-            .lock()
-            .as_ref()
-            .map(|journal| journal.store.clone());
+        let store = self.journal_store();
         // CRASH(history.1): the entries that the journal loses are still in the Raft log.
         crash::point("history.1");
         store.map_or(Ok(()), |store| store.flush())
@@ -408,6 +438,10 @@ impl History {
         Ok(())
     }
 
+    fn journal_store(&self) -> Option<Arc<dyn Kv>> {
+        Some(self.journal.lock().as_ref()?.store.clone())
+    }
+
     fn segment_duration(&self) -> Duration {
         (self.window / SEGMENTS_PER_WINDOW).max(SEGMENT_DURATION_MIN)
     }
@@ -429,6 +463,10 @@ impl History {
         crash::point("history.4");
         self.store.write(batch, Durability::Synced)
     }
+}
+
+fn note_key(number: u64) -> Vec<u8> {
+    [NOTE, &number.to_be_bytes()].concat()
 }
 
 fn segment_number(name: &str) -> Option<u64> {

@@ -16,7 +16,7 @@ use pacsvault_ports::{
     trace_context::TraceContext,
 };
 
-use crate::node::Node;
+use crate::{join::join_shards, node::Node};
 
 /// The timeout of a status request that this node forwards to another node.
 const FORWARD_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -43,18 +43,7 @@ impl Dispatcher {
     /// Reads a shard from the node that has its volume. The guard authorizes the reply.
     async fn relay_shard(&self, get: GetShard) -> Result<Reply, RequestError> {
         let node = &self.0;
-        let layout = node.replica.require()?.layout();
-        let owner = layout
-            .as_ref()
-            .and_then(|layout| layout.node_of(get.volume))
-            .ok_or_else(|| {
-                let text = format!("volume {} is not in the cluster layout", get.volume);
-                RequestError::new(Class::NotFound, ErrorCode::UnknownVolume, text)
-            })?;
-        let target = Target {
-            address: owner.address.clone(),
-            name: Some(owner.name.clone()),
-        };
+        let target = node.owner_of(get.volume)?;
         let request = Request::GetShard(GetShard {
             relay: false,
             ..get
@@ -74,7 +63,10 @@ impl Dispatcher {
             Request::PutShard(put) => node.shards.put_shard(*put).await,
             Request::GetShard(get) if get.relay => Box::pin(self.relay_shard(get)).await,
             Request::GetShard(get) if get.volume == CACHE_VOLUME => node.cache.get_shard(get).await,
-            Request::GetShard(get) => node.shards.get_shard(get).await,
+            Request::GetShard(get) => node.shards.get_shard(get).await.map(Reply::GetShard),
+            Request::JoinShards(join) => Box::pin(join_shards(node, *join))
+                .await
+                .map(Reply::JoinShards),
             Request::CheckShard(check) => {
                 node.shards.check_shard(check.0).await?;
                 Ok(Reply::CheckShard(v1::CheckShardResponse {}))

@@ -20,6 +20,7 @@
 //!
 //! The switch-over to a pack *releases* the writes that it replaces, which gives them tombstones.
 //! These tombstones expire, so a node that was down for longer finds the shards as orphans.
+//! A shard that the pack contains does not wait for the window (see `joined_sources`).
 //!
 //! # Duplicates
 //!
@@ -87,6 +88,7 @@ use pacsvault_repair::maintenance::pacing::{PASS_PAGE_PAUSE, pass_interval};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
+    joined_sources::preserve_joined_sources,
     queries::read_blocking,
     redundancy::is_fully_redundant,
     released::Released,
@@ -575,6 +577,13 @@ impl GarbageCollector {
         let volume = local_volume.volume.as_ref();
         let released = self.volumes.released();
         let mut unneeded = BTreeMap::from_iter(unreferenced.keys().map(|shard| (*shard, None)));
+        let mut joined = Vec::new();
+        if let Some(disk) = volume.as_disk() {
+            let view = replica.view();
+            joined =
+                preserve_joined_sources(&self.env, released, view, disk, &unreferenced).await?;
+            unneeded.retain(|shard, _| joined.binary_search(shard).is_err());
+        }
         unneeded.extend(
             stale_copies
                 .iter()
@@ -600,7 +609,7 @@ impl GarbageCollector {
             }
         }
         let mut freed = 0;
-        for (authority, shards) in group_by_authority(&due, &unreferenced) {
+        for (authority, shards) in group_by_authority(&[due, joined].concat(), &unreferenced) {
             freed += local_volume
                 .volume
                 .delete(shards, authority)

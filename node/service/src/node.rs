@@ -13,7 +13,7 @@ use pacsvault_model::ids::{Digest, VolumeId};
 use pacsvault_ports::{
     disk::Disk,
     env::SharedEnv,
-    peer::{Peer, RequestError, Search, Warning},
+    peer::{Class, ErrorCode, Peer, RequestError, Search, Target, Warning},
 };
 use pacsvault_site::cache::{CacheConfig, Host};
 
@@ -156,6 +156,20 @@ impl Node {
             health,
             garbage_collector,
             sweeper,
+        })
+    }
+
+    /// Returns the node that has `volume`.
+    pub(crate) fn owner_of(&self, volume: VolumeId) -> Result<Target, RequestError> {
+        let layout = self.replica.require()?.layout();
+        let owner = layout.as_ref().and_then(|layout| layout.node_of(volume));
+        let owner = owner.ok_or_else(|| {
+            let text = format!("volume {volume} is not in the cluster layout");
+            RequestError::new(Class::NotFound, ErrorCode::UnknownVolume, text)
+        })?;
+        Ok(Target {
+            address: owner.address.clone(),
+            name: Some(owner.name.clone()),
         })
     }
 

@@ -5,7 +5,8 @@
 //!
 //! # Invariants
 //!
-//! - A shard is deleted only after [`ReleasedShards`] has returned it as deletable.
+//! - A shard is deleted only after [`ReleasedShards`] has returned it as deletable, unless a pack on
+//!   the same volume contains it (see `joined_sources`).
 //! - That decision depends only on the node's own clocks, its configuration and its free space.
 //! - A stale copy can leave the window early when its volume is filling up, but only after this node
 //!   has verified every shard of its stripe (see `redundancy`).
@@ -192,7 +193,8 @@ impl ReleasedShards {
         limit: usize,
     ) -> Result<(Vec<ShardId>, Option<ShardId>), RequestError> {
         self.with_ledger(volume, move |ledger| {
-            let from = first.map_or_else(|| ledger.key(&[0]), |shard| ledger.row_key(shard));
+            let from =
+                first.map_or_else(|| ledger.key(&[0]), |shard| row_key(ledger.volume, shard));
             let to = ledger.key(&[u8::MAX; 22]);
             let rows = ledger.store.scan(&from, &to, limit + 1)?;
             let mut due = Vec::new();
@@ -205,6 +207,16 @@ impl ReleasedShards {
             Ok((due, rows.get(limit).and_then(|(key, _)| shard_of(key))))
         })
         .await
+    }
+
+    /// Returns whether the window of `shard` has begun. This function blocks.
+    pub(crate) fn is_released(
+        history: &History,
+        volume: VolumeId,
+        shard: ShardId,
+    ) -> Result<bool, Error> {
+        let row = history.store().get(&row_key(volume, shard));
+        Ok(row.map_err(ViewError::from)?.is_some())
     }
 
     pub(crate) fn retained_bytes(&self, volume: VolumeId) -> u64 {
@@ -330,22 +342,11 @@ impl Ledger {
     }
 
     fn key(&self, suffix: &[u8]) -> Vec<u8> {
-        [&b"r"[..], &self.volume.0, suffix].concat()
-    }
-
-    fn row_key(&self, id: ShardId) -> Vec<u8> {
-        self.key(
-            &[
-                &id.write_id.0[..],
-                &id.stripe.0.to_be_bytes(),
-                &[id.shard.0],
-            ]
-            .concat(),
-        )
+        volume_key(self.volume, suffix)
     }
 
     fn row(&self, shard: ShardId) -> Result<Option<Row>, Error> {
-        let bytes = self.store.get(&self.row_key(shard))?;
+        let bytes = self.store.get(&row_key(self.volume, shard))?;
         bytes
             .map(|bytes| decode_framed("released shard", &bytes))
             .transpose()
@@ -366,7 +367,8 @@ impl Ledger {
             is_destroyed: effect != Effect::Harmless,
             is_old: shard.write_id.time() <= self.history.young_after(),
         };
-        self.batch.put(self.row_key(shard), encode_framed(&row));
+        self.batch
+            .put(row_key(self.volume, shard), encode_framed(&row));
         self.totals.retained_bytes += size_bytes;
         let usual_bytes = |percent: u64| (self.used_bytes / 100 * percent).max(UNUSUAL_BYTES_MIN);
         let mut is_unusual = false;
@@ -389,7 +391,7 @@ impl Ledger {
 
     fn remove(&mut self, shard: ShardId) -> Result<(), Error> {
         if let Some(row) = self.row(shard)? {
-            self.batch.delete(self.row_key(shard));
+            self.batch.delete(row_key(self.volume, shard));
             let totals = &mut self.totals;
             totals.retained_bytes = totals.retained_bytes.saturating_sub(row.size_bytes);
             if row.is_destroyed {
@@ -425,6 +427,19 @@ impl Ledger {
     fn warning_end_millis(&self) -> u64 {
         millis(self.history.now() + self.history.window().min(WARNING_DURATION))
     }
+}
+
+fn volume_key(volume: VolumeId, suffix: &[u8]) -> Vec<u8> {
+    [&b"r"[..], &volume.0, suffix].concat()
+}
+
+fn row_key(volume: VolumeId, id: ShardId) -> Vec<u8> {
+    let shard = [
+        &id.write_id.0[..],
+        &id.stripe.0.to_be_bytes(),
+        &[id.shard.0],
+    ];
+    volume_key(volume, &shard.concat())
 }
 
 fn shard_of(key: &[u8]) -> Option<ShardId> {

@@ -18,7 +18,9 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     env::SharedEnv,
-    peer::{Class, ErrorCode, GetShard, PutShard, Reply, RequestError, ShardVerification},
+    peer::{
+        Class, ErrorCode, GetShard, PutShard, Reply, RequestError, ShardData, ShardVerification,
+    },
 };
 use pacsvault_repair::maintenance::damage::verify_shard;
 use pacsvault_volume::{Error, Purpose, ShardVolume};
@@ -28,7 +30,7 @@ use crate::{slots::RepairSlot, volumes::LocalVolumes};
 /// Serves shard requests.
 pub(crate) struct ShardService {
     name: NodeName,
-    env: SharedEnv,
+    pub(crate) env: SharedEnv,
     volumes: Arc<LocalVolumes>,
     repair: Arc<RepairSlot>,
 }
@@ -84,7 +86,10 @@ impl ShardService {
         Ok(Reply::PutShard(durable))
     }
 
-    pub(crate) async fn get_shard(&self, mut get: GetShard) -> Result<Reply, RequestError> {
+    pub(crate) async fn get_shard(
+        &self,
+        mut get: GetShard,
+    ) -> Result<Box<ShardData>, RequestError> {
         if get.volume == ANY_VOLUME {
             get.volume = self.find(get.id)?;
         }
@@ -112,7 +117,7 @@ impl ShardService {
             self.mark_suspect(get.volume, get.id);
         }
         result
-            .map(|shard| Reply::GetShard(Box::new(shard.trimmed(get.offset_bytes, get.len_bytes))))
+            .map(|shard| Box::new(shard.trimmed(get.offset_bytes, get.len_bytes)))
             .map_err(RequestError::from)
     }
 
@@ -190,7 +195,7 @@ impl ShardService {
         })
     }
 
-    fn volume(&self, volume_id: VolumeId) -> Result<Arc<dyn ShardVolume>, RequestError> {
+    pub(crate) fn volume(&self, volume_id: VolumeId) -> Result<Arc<dyn ShardVolume>, RequestError> {
         self.volumes
             .get(volume_id)
             .map(|local| local.volume)

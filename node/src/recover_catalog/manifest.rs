@@ -55,7 +55,6 @@ fn decode_stripe(
     let slots = Vec::from_iter(indexes.map(|index| shards.get(&index).cloned()));
     let stripe_bytes = usize::try_from(stripe.stripe_bytes).ok()?;
     let bytes = Bytes::from(deinterleave(
-        code,
         &coder.data_shards(&slots).ok()?,
         stripe_bytes,
     )?);
@@ -74,7 +73,7 @@ mod tests {
     fn decode_after(damage: impl FnOnce(&mut BTreeMap<ShardIndex, Bytes>)) -> Option<Bytes> {
         let code = Code::new(4, 2).expect("the code is valid");
         let shards = Coder::new(code)
-            .encode(CONTENT.into())
+            .encode(interleave(code, CONTENT).into())
             .expect("the stripe is short");
         let digests = Vec::from_iter(shards.iter().map(|shard| Digest::of(shard)));
         let stripe = StripeRecord {

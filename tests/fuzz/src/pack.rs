@@ -83,7 +83,7 @@ pub fn excerpt_seeds() -> Vec<Vec<u8>> {
         });
         writer.add(0, &excerpt);
         writer.add(4, &excerpt);
-        [vec![0; 8], writer.finish(8)].concat()
+        writer.finish()
     };
     [0, 3, 70_000].map(encode).to_vec()
 }

@@ -24,7 +24,7 @@ use pacsvault_harness::Cluster;
 use pacsvault_keys::{Keyring, KeyringFile, file::KEYRING_FILE};
 use pacsvault_model::{
     codec::Coder,
-    encryption::FRAME_BYTES,
+    encryption::{FRAME_BYTES, stored_bytes},
     ids::{ClusterId, Digest, NodeName, ShardIndex, StripeIndex, WriteId},
     interleave::deinterleave,
     layout::profile::Code,
@@ -212,7 +212,7 @@ impl Inventory {
         stripes: &[(StripeIndex, &Stripe)],
     ) -> anyhow::Result<Vec<u8>> {
         let mut content = Vec::new();
-        let (last_index, last_stripe) = stripes.last().context("no stripe")?;
+        let (_, last_stripe) = stripes.last().context("no stripe")?;
         let label = &last_stripe.label;
         let object = label
             .object
@@ -223,6 +223,7 @@ impl Inventory {
             .as_ref()
             .context("no keys")?
             .unwrap_content_key(&label.key, &object.encryption)?;
+        let key = content_key.extent_key(&stripes[0].1.label.salt);
         for (index, stripe) in stripes {
             let mut shards: Vec<Option<Bytes>> = vec![None; stripe.code.total()];
             for (shard, locations) in stripe.shards.iter().rev().take(stripe.code.data()) {
@@ -242,18 +243,23 @@ impl Inventory {
                     Some(read.context("an intact shard cannot be read")?.data);
             }
             let data = Coder::new(stripe.code).data_shards(&shards)?;
-            let ciphertext = deinterleave(stripe.code, &data, stripe.stripe_bytes.try_into()?)
+            let mut ciphertext = deinterleave(&data, stripe.stripe_bytes.try_into()?)
                 .context("the shards are too short")?;
-            let stripe_key =
-                content_key.stripe_key(*index, &stripe.label.salt, content.len() as u64);
+            let offset = content.len() as u64;
+            let remaining = object.encryption.extent.length - offset;
+            if remaining == 0 {
+                break;
+            }
+            let is_last_section = stored_bytes(remaining) <= stripe.stripe_bytes;
+            ciphertext.truncate(stored_bytes(remaining).try_into()?);
+            let section_key = key.section_key(&stripe.label.salt, offset);
             let frames = ciphertext.chunks(FRAME_BYTES.try_into()?);
             let frame_count = frames.len();
             for (frame, number) in frames.zip(0_u32..) {
-                let is_last = index == last_index && number as usize + 1 == frame_count;
-                stripe_key.decrypt(number, is_last, frame, &mut content)?;
+                let is_last = is_last_section && number as usize + 1 == frame_count;
+                section_key.decrypt(number, is_last, frame, &mut content)?;
             }
         }
-        content.truncate(object.encryption.extent.length.try_into()?);
         Ok(decode_extent(&content, object.size_bytes)?)
     }
 }

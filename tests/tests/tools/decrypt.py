@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 
 FRAME_BYTES = 65536
+TAG_BYTES = 16
 
 
 def derive(secret, label, data=b""):
@@ -67,7 +68,8 @@ def details_tag(data_key, key, content_hash, numbers, attributes):
 
 
 def decrypt_details(data_key, key, content_hash, numbers, details):
-    """Authenticates the arguments of `details_tag`, and returns the encoded attributes."""
+    """Authenticates the arguments of `details_tag`, and returns the body: the extent key of a member, and the
+    encoded attributes."""
     cipher_key = derive(data_key, b"member attributes", details[:8] + numbers[1].to_bytes(8))
     attributes = Cipher(algorithms.AES(cipher_key), modes.CTR(bytes(16))).decryptor().update(details[8:])
     if not hmac.compare_digest(details[:8], details_tag(data_key, key, content_hash, numbers, attributes)):
@@ -75,17 +77,34 @@ def decrypt_details(data_key, key, content_hash, numbers, details):
     return attributes
 
 
-def decrypt_stripes(data_key, stripes):
-    """Returns the plaintext of a write from the salt and the stored bytes of each content stripe."""
+def stored_length(length):
+    return length + TAG_BYTES * -(-length // (FRAME_BYTES - TAG_BYTES))
+
+
+def decrypt_extent(extent_key, stripes, offset, length):
+    """Returns the plaintext of an extent. `stripes` has the salt and the stored bytes of each content stripe."""
     plaintext = b""
-    for index, (salt, stored) in enumerate(stripes):
-        stripe_key = derive(data_key, b"pack stripe", index.to_bytes(4) + salt + len(plaintext).to_bytes(8))
-        plaintext += decrypt_frames(stripe_key, stored, index + 1 == len(stripes))
+    for salt, stored in stripes:
+        remaining = stored_length(length - len(plaintext))
+        section = stored[offset : offset + remaining]
+        offset = max(0, offset - len(stored))
+        if section:
+            key = derive(extent_key, b"section", len(plaintext).to_bytes(8) + (salt if plaintext else b""))
+            plaintext += decrypt_frames(key, section, len(section) == remaining)
     return plaintext
 
 
-def decrypt_frames(stripe_key, stored, is_last):
-    cipher = AESGCM(stripe_key)
+def decrypt_loose(data_key, stripes, length):
+    """Like `decrypt_extent`, for a version that has a write of its own."""
+    return decrypt_extent(derive(data_key, b"extent", stripes[0][0]), stripes, 0, length)
+
+
+def decrypt_excerpts(data_key, salt, stored):
+    return decrypt_frames(derive(derive(data_key, b"excerpts", salt), b"section", bytes(8)), stored, True)
+
+
+def decrypt_frames(section_key, stored, is_last):
+    cipher = AESGCM(section_key)
     frames = [stored[position : position + FRAME_BYTES] for position in range(0, len(stored), FRAME_BYTES)]
     nonce = lambda position: bytes([is_last and position + 1 == len(frames)]) + bytes(7) + position.to_bytes(4, "big")
     return b"".join(cipher.decrypt(nonce(position), frame, None) for position, frame in enumerate(frames))
@@ -105,8 +124,8 @@ def main():
         field = lambda name: bytes.fromhex(vector[name])
         key = content_key(generations, vector["key"], field("attempt"), field("encrypted_key"))
         stripes = [(bytes.fromhex(entry["salt"]), bytes.fromhex(entry["stored"])) for entry in vector["stripes"]]
-        extent = decrypt_stripes(key, stripes)
         content = field("content")
+        extent = decrypt_loose(key, stripes, 4 + len(content))
         # The extent is one uncompressed block.
         assert extent == len(content).to_bytes(4) + content
         decrypt_details(key, vector["key"], field("digest"), (len(content), 0, len(extent)), field("details"))

@@ -425,17 +425,17 @@ def resent_instances_are_deduplicated():
 
 @step
 def verification_covers_only_the_stripes_of_a_member():
-    # Each instance is small enough to be packed, and the fifth one crosses the end of the first stripe.
+    # Each instance is small enough to be packed, and the fifth one starts the second stripe.
     datasets = [slice_of("1.2", number, side=1350) for number in range(1, 7)]
     for dataset in datasets:
         dataset.PixelData = random.Random(2).randbytes(len(dataset.PixelData))
     store(datasets)
     pack(datasets)
     stripe_count = len(stat(datasets[0])["stripes"])
-    assert stripe_count > 2, stripe_count
+    assert_equal(stripe_count, 4)
     for cert, options in [(THIN, ""), (THICK, ""), (THICK, "--via-node")]:
         *rows, _ = run_cli(f"study verify 1.2 {options}", cert=cert)
-        assert_equal([row["shards"] / SHARDS_PER_STRIPE for row in rows], [2, 2, 2, 2, stripe_count, 2])
+        assert_equal([row["shards"] / SHARDS_PER_STRIPE for row in rows], [2] * len(datasets))
     placement = HTTP.get(f"{WEB}/api/studies/1.2/placement").json()
     assert_equal(sum(placement["shards_by_site"].values()), stripe_count * SHARDS_PER_STRIPE)
     assert_equal(download("1.2"), files_of(datasets))

@@ -21,11 +21,18 @@ from pathlib import Path
 
 import zstandard
 
-from decrypt import content_digest, content_key, decrypt_details, decrypt_stripes, key_of_tenant, parse_keys
+from decrypt import (
+    content_digest,
+    content_key,
+    decrypt_details,
+    decrypt_excerpts,
+    decrypt_extent,
+    key_of_tenant,
+    parse_keys,
+)
 
 RECORD_MAGIC = b"PVSRECRD"
 PACK_MEDIA_TYPE = b"application/vnd.pacsvault.pack"
-CELL_BYTES = 4096
 BLOCK_BYTES = 65536
 
 
@@ -161,21 +168,19 @@ def interpolate(shards, index):
     return result.to_bytes(len(shards[0].payload))
 
 
-def data_shards_of(shards):
-    """Returns the data shards of a stripe without their padding."""
+def deinterleave(data_shards, stripe_bytes):
+    stripe = bytearray(len(data_shards) * len(data_shards[0]))
+    for index, shard in enumerate(data_shards):
+        stripe[index :: len(data_shards)] = shard
+    return bytes(stripe[:stripe_bytes])
+
+
+def assemble(shards):
+    """Returns the bytes of a stripe from at least k of its shards."""
     count = shards[0].data_shards
     payloads = {shard.index: shard.payload for shard in shards}
-    parts = []
-    for index in range(count):
-        payload = payloads.get(index) or interpolate(shards[:count], index)
-        parts.append(payload[: max(0, shards[0].stripe_bytes - index * len(payload))])
-    return parts
-
-
-def deinterleave(parts):
-    rows_end = len(parts[-1]) // CELL_BYTES * CELL_BYTES
-    cells = [part[start : start + CELL_BYTES] for start in range(0, rows_end, CELL_BYTES) for part in parts]
-    return b"".join(cells + [part[rows_end:] for part in parts])
+    data_shards = [payloads.get(index) or interpolate(shards[:count], index) for index in range(count)]
+    return deinterleave(data_shards, shards[0].stripe_bytes)
 
 
 def decompress(frames, length):
@@ -219,11 +224,12 @@ def decode_extent(extent, size):
 
 def read_excerpts(plaintext):
     """Returns the (offset, bytes) pieces of each member, by the offset of its extent."""
-    position, group_count, version, magic = struct.unpack(">QII8s", plaintext[-24:])
-    require(magic == b"PVLTPACK" and version == 1, "the trailer has an unknown format")
-    trailer_start = len(plaintext) - 24 - 16 * group_count
+    group_count, version, magic = struct.unpack(">II8s", plaintext[-16:])
+    require(magic == b"PVLTPACK" and version == 2, "the trailer has an unknown format")
+    position = 0
+    trailer_start = len(plaintext) - 16 - 16 * group_count
     excerpts = defaultdict(list)
-    for _, stored_length, length in struct.iter_unpack(">QII", plaintext[trailer_start:-24]):
+    for _, stored_length, length in struct.iter_unpack(">QII", plaintext[trailer_start:-16]):
         group = io.BytesIO(decompress(plaintext[position : position + stored_length], length))
         position += stored_length
         while group.tell() < length:
@@ -240,7 +246,7 @@ class Member:
     file_name: str
     digest: bytes
     offset: int
-    length: int
+    extent: bytes
     content: bytes
 
 
@@ -248,13 +254,13 @@ class Pack:
     """A decrypted pack."""
 
     def __init__(self, stripes, keyring_path):
-        *content_stripes, manifest_stripe = stripes
+        *member_stripes, excerpt_stripe, manifest_stripe = stripes
         label = manifest_stripe[0].label
         self.tenant = label.message(1).text(1)
         self.is_bucket = bool(label.message(1).data(4))
         name = label.message(1).message(4 if self.is_bucket else 3)
         self.collection = f"{self.tenant}/{'@' if self.is_bucket else ''}{name.text(1)}"
-        self.manifest = deinterleave(data_shards_of(manifest_stripe))
+        self.manifest = assemble(manifest_stripe)
 
         secrets = tomllib.loads(Path(keyring_path).read_text())["secrets"]
         generations = {entry["number"]: parse_keys(entry["secret"]) for entry in secrets["generations"]}
@@ -263,9 +269,8 @@ class Pack:
         pack_key = self.object_key("@", name.text(2))
         self.data_key = content_key(generations, pack_key, encryption.data(1), encryption.data(2))
 
-        stored = [(shards[0].label.data(3), deinterleave(data_shards_of(shards))) for shards in content_stripes]
-        self.plaintext = decrypt_stripes(self.data_key, stored)
-        require(len(self.plaintext) == label.message(2).integer(1), "the pack has the wrong size")
+        self.stripes = [(shards[0].label.data(3), assemble(shards)) for shards in member_stripes]
+        self.excerpts = decrypt_excerpts(self.data_key, excerpt_stripe[0].label.data(3), assemble(excerpt_stripe))
 
     def object_key(self, series, name):
         return f"{self.collection}/{name}" if self.is_bucket else f"{self.collection}/{series}/{name}"
@@ -273,7 +278,7 @@ class Pack:
     def members(self):
         manifest = Message.framed(self.manifest)
         groups = [Message(group) for group in manifest.fields[4]]
-        excerpts = read_excerpts(self.plaintext)
+        excerpts = read_excerpts(self.excerpts)
         for entry in map(Message, manifest.fields[5]):
             member = self.read_member(entry, groups[entry.integer(1)].text(1))
             for offset, piece in excerpts[member.offset]:
@@ -288,14 +293,14 @@ class Pack:
         length = entry.message(8).integer(2)
         member_digest = content_digest(self.naming_key, key, entry.data(7))
 
-        decrypt_details(self.data_key, key, member_digest, (size, offset, length), entry.data(9))
-
-        content = decode_extent(self.plaintext[offset : offset + length], size)
+        extent_key = decrypt_details(self.data_key, key, member_digest, (size, offset, length), entry.data(9))[:32]
+        extent = decrypt_extent(extent_key, self.stripes, offset, length)
+        content = decode_extent(extent, size)
         if self.is_bucket:
             print(f"{member_digest.hex()} is version {entry.integer(3)} of {key}", file=sys.stderr)
-            return Member(member_digest.hex(), member_digest, offset, length, content)
+            return Member(member_digest.hex(), member_digest, offset, extent, content)
         require(re.fullmatch(r"[\w.-]+", name), "an instance UID is not a safe file name")
-        return Member(f"{name}-{entry.integer(3)}.dcm", member_digest, offset, length, content)
+        return Member(f"{name}-{entry.integer(3)}.dcm", member_digest, offset, extent, content)
 
 
 def main():

@@ -10,7 +10,7 @@ import tomllib
 
 from client import open_channel, load_schema, qualified
 from google.protobuf import message_factory
-from decrypt import content_digest, content_key, decrypt_details, decrypt_stripes, key_of_tenant, parse_keys
+from decrypt import content_digest, content_key, decrypt_details, decrypt_loose, key_of_tenant, parse_keys
 from read_pack import decode_extent, deinterleave
 
 
@@ -64,11 +64,10 @@ def main():
             request = message("GetShardRequest")(
                 volume=volume, write_id=commit.write_id, stripe=index, shard=shard, len_bytes=1 << 24
             )
-            data = call(channel, "Shards/GetShard", request, "GetShardReply").data
-            parts.append(data[: max(0, stripe.stripe_bytes - shard * len(data))])
-        stripes.append((stripe.salt, deinterleave(parts)))
+            parts.append(call(channel, "Shards/GetShard", request, "GetShardReply").data)
+        stripes.append((stripe.salt, deinterleave(parts, stripe.stripe_bytes)))
     with open(output, "wb") as file:
-        file.write(decode_extent(decrypt_stripes(data_key, stripes)[:length], commit.size_bytes))
+        file.write(decode_extent(decrypt_loose(data_key, stripes, length), commit.size_bytes))
 
 
 main()

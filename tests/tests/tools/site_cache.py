@@ -34,11 +34,10 @@ class Scenario:
         return metric(self.nodes, f"pacsvault_site_cache_{name}", label)
 
     def files_containing(self, content):
-        pattern = content.encode() if isinstance(content, str) else content
         paths = []
         for path in self.testbed.directory.glob("*/var/lib/pacsvault/site-cache/*.cache"):
             try:
-                if pattern in path.read_bytes():
+                if content.encode() in path.read_bytes():
                     paths.append(path)
             except FileNotFoundError:
                 continue
@@ -82,14 +81,12 @@ class Scenario:
         wait_until("the removal of the instance", lambda: not self.files_containing(late.SOPInstanceUID))
 
     def packed_study_stays_cached(self):
-        # The manifest of the pack also contains the UIDs, so only their ciphertext identifies the original shards.
-        (path,) = self.files_containing(VIEWED)
-        originals = path.read_bytes()
-        samples = [originals[end - 1_000 : end] for end in range(50_000, len(originals), 50_000)]
-        assert samples
+        # The label of an original has its UID. In a pack, each shard has only every fourth byte of the manifest.
+        uids = [dataset.SOPInstanceUID for dataset in self.images]
+        assert all(map(self.files_containing, uids))
         self.testbed.cli(f"storage pack run {VIEWED}")
         self.wait_for_hit()
-        wait_until("the removal of the originals", lambda: not any(map(self.files_containing, samples)))
+        wait_until("the removal of the originals", lambda: not any(map(self.files_containing, uids)))
 
     def correction_applies_to_cached_study(self):
         self.testbed.cli(f"study correct {VIEWED} AccessionNumber=CORRECTED --reason test")

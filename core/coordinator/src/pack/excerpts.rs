@@ -8,46 +8,57 @@ use pacsvault_ports::peer::RequestError;
 
 use crate::{
     coordinator::Coordinator,
+    decrypt::Encrypted,
     fetch::FetchError,
     member_reader::corrupt_pack_error,
+    memory::to_usize,
     pack_format::{ExcerptGroup, Trailer},
     stripe_reader::StripeSource,
 };
 
-/// Reads the excerpts of one pack a group at a time, so that the caller can limit its memory.
+/// Reads the excerpts of one write a group at a time, so that the caller can limit its memory.
 ///
 /// The record is never refreshed. If the pack has been rewritten, reads fail, and the caller reads
 /// the content of the members instead.
 pub struct ExcerptReader {
     source: StripeSource,
-    trailer: Trailer,
+    pub(super) trailer: Trailer,
+    /// The end of the section, which is all of it for a single instance, and its offset.
+    tail: Bytes,
+    tail_start: u64,
 }
 
 impl ExcerptReader {
-    /// Reads the trailer of the pack that contains `member`.
+    /// Reads the trailer of the write that contains `member`. Returns `None` if it has no excerpts.
     ///
     /// # Errors
     ///
-    /// Fails if the pack cannot be read or decrypted.
+    /// Fails if the write cannot be read or decrypted.
     pub async fn open(
         coordinator: &Coordinator,
         member: &CommittedVersion,
-    ) -> Result<Self, RequestError> {
+    ) -> Result<Option<Self>, RequestError> {
         let commit = &member.commit;
-        let key = coordinator
-            .keyring()?
-            .unwrap_content_key(&commit.key, &commit.encryption)?;
+        let Some(section) = Encrypted::excerpts(&*coordinator.keyring()?, commit)? else {
+            return Ok(None);
+        };
+        let section_bytes = section.plaintext_bytes();
         let source = StripeSource::new(
             coordinator.committer.cluster.clone(),
             Arc::new(member.clone()),
-            Some(key),
+            Some(section),
         );
-        let pack_bytes = commit.plaintext_bytes();
-        let tail = source.read(Trailer::tail_range(pack_bytes)).bytes().await;
+        let range = Trailer::tail_range(section_bytes);
+        let tail = source.read(range.clone()).bytes().await;
         let tail = tail.map_err(FetchError::for_current_record)?;
-        let trailer = Trailer::parse(&tail, pack_bytes)
+        let trailer = Trailer::parse(&tail, section_bytes)
             .map_err(|error| corrupt_pack_error(commit.write_id, error))?;
-        Ok(Self { source, trailer })
+        Ok(Some(Self {
+            source,
+            trailer,
+            tail,
+            tail_start: range.start,
+        }))
     }
 
     /// Returns the group that can contain the excerpt of `member`. Returns `None` for a version that
@@ -65,8 +76,12 @@ impl ExcerptReader {
     ///
     /// # Errors
     ///
-    /// Fails if the pack cannot be read or decrypted.
+    /// Fails if the write cannot be read or decrypted.
     pub async fn read(&self, group: &ExcerptGroup) -> Result<Bytes, RequestError> {
+        if let Some(start) = group.stored.start.checked_sub(self.tail_start) {
+            let end = group.stored.end - self.tail_start;
+            return Ok(self.tail.slice(to_usize(start)..to_usize(end)));
+        }
         let stored = self.source.read(group.stored.clone()).bytes().await;
         stored.map_err(FetchError::for_current_record)
     }

@@ -4,11 +4,10 @@
 //! another process has written. Neither proposes anything to the catalog. The content of a member
 //! is read with an ordinary [`crate::Download`].
 
-mod content_check;
 mod excerpts;
-mod read_ahead;
+mod join;
 mod receipt;
-
+mod sources;
 mod verifier;
 mod writer;
 
@@ -17,7 +16,7 @@ pub use crate::{
     read_back::VerifyError,
 };
 pub use excerpts::ExcerptReader;
-pub use read_ahead::check_readable;
 pub use receipt::member_receipt;
+pub use sources::check_readable;
 pub use verifier::verify_pack;
 pub use writer::{NewMember, PackOptions, PackWriter, WrittenPack};

@@ -10,19 +10,21 @@
 //!
 //! - Its shards, parity and labels are correct (see the `read_back` module).
 //! - Its manifest stripe contains the given manifest, so catalog recovery finds the same members.
-//! - The record that readers will get for each member decrypts to the details of the original.
-//! - Each extent decodes to the digest of the original, and its block table is correct.
-//! - Each excerpt equals the content of its member.
+//! - The record that readers will get for each member has the details and the key of the original.
+//! - The sections of each member have the stored bytes of the original, and only padding is between them.
+//! - Each excerpt equals that of the original.
+//!
+//! For a joined stripe, each volume hashes the shards of the originals. A faulty volume can thus damage
+//! only its own shard. Any other stripe is read back and compared with the originals.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
-    catalog::{CommitRecord, CommittedVersion},
-    encryption::{content_bytes, stored_bytes},
+    catalog::{CommitRecord, CommittedVersion, Section},
     ids::StripeIndex,
-    limits::STRIPE_BYTES_MAX,
+    limits::{SHARDS_MAX, STRIPE_BYTES_MAX},
     pack::{PackManifest, PackMember},
 };
 use pacsvault_ports::{
@@ -30,20 +32,19 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, RequestError},
 };
 
-use super::content_check::{ContentCheck, ExpectedMember};
+use super::{
+    join::JoinedStripe,
+    sources::{SourceSection, copy_sections, visit_excerpts},
+};
 use crate::{
-    cluster::shutdown_error,
+    cluster::{Cluster, shutdown_error},
     coordinator::Coordinator,
-    decrypt::Decryptor,
-    read_back::{VerifyError, read_back_stripe},
-    stripe_reader::StripeSource,
+    decrypt::{Decryptor, Encrypted},
+    memory::to_usize,
+    pack_format::{self, Piece, Trailer},
+    read_back::{VerifyError, check_shards, read_back_stripe},
     throttle::Throttle,
 };
-
-/// The largest accepted size of the excerpts and the trailer. A writer stops at about 32 MiB.
-const TAIL_BYTES_MAX: u64 = 40 << 20;
-/// The number of stored bytes that are checked between two calls of the throttle.
-const STEP_BYTES: usize = 1 << 20;
 
 /// Verifies every shard of `pack`, and checks that the pack can replace `originals`.
 ///
@@ -63,43 +64,50 @@ pub async fn verify_pack(
 ) -> Result<(), VerifyError> {
     let cluster = &coordinator.committer.cluster;
     let keyring = coordinator.keyring()?;
-    let commit = &pack.commit;
-    let members_end = check_structure(commit, manifest).map_err(VerifyError::Invalid)?;
-    let key = keyring
-        .unwrap_content_key(&commit.key, &commit.encryption)
-        .map_err(|error| key_error(error, "the data key"))?;
-    let source = StripeSource::new(cluster.clone(), Arc::new(pack.clone()), Some(key.clone()));
+    let pack = Arc::new(pack.clone());
     let check_records = {
-        let pack = source.committed.clone();
+        let keyring = keyring.clone();
+        let pack = pack.clone();
         let manifest = manifest.clone();
         let originals = originals.to_vec();
-        move || check_members(&keyring, &pack.commit, &manifest, &originals)
+        move || {
+            check_structure(&pack.commit, &manifest).map_err(VerifyError::Invalid)?;
+            check_members(&keyring, &pack.commit, &manifest, &originals)?;
+            expected_stripes(&pack.commit, &manifest, originals).map_err(VerifyError::Invalid)
+        }
     };
-    let members = blocking(cluster.env.as_ref(), check_records)
+    let stripes = blocking(cluster.env.as_ref(), check_records)
         .await
         .ok_or_else(shutdown_error)??;
-    let tail = read_tail(&source, members_end).await?;
-    let mut pass = Box::new(ContentPass {
-        pack: source.committed.clone(),
-        decryptor: Decryptor::new(key),
-        check: ContentCheck::new(members, members_end, tail).map_err(VerifyError::Invalid)?,
-    });
     let mut stripe = StripeIndex(0);
-    for _ in commit.content_stripes() {
-        let mut stored = read_back_stripe(cluster, &source.committed, stripe, throttle).await?;
-        while !stored.is_empty() {
-            // The bytes have been charged, but a throttle may also limit the use of the CPU.
-            throttle(0).await?;
-            let step = stored.split_to(STEP_BYTES.min(stored.len()));
-            let check = move || pass.push(step).map(|()| pass);
-            pass = blocking(cluster.env.as_ref(), check)
-                .await
-                .ok_or_else(shutdown_error)??;
-        }
+    for sections in &stripes {
+        check_stripe(cluster, &pack, stripe, sections, throttle).await?;
         stripe.0 += 1;
     }
-    pass.check.finish().map_err(VerifyError::Invalid)?;
-    let stored_manifest = read_back_stripe(cluster, &source.committed, stripe, throttle).await?;
+
+    let mut expected = BTreeMap::new();
+    let mut offsets = Vec::new();
+    let mut sources = Vec::new();
+    for (member, original) in manifest.members.iter().zip(originals) {
+        expected.insert(member.extent.offset, None);
+        offsets.extend(original.as_ref().map(|_| member.extent.offset));
+        sources.extend(original.clone());
+    }
+    visit_excerpts(coordinator, &sources, throttle, |position, pieces| {
+        expected.insert(offsets[position], Some(excerpt_digest(&pieces)));
+    })
+    .await?;
+    let stored = read_back_stripe(cluster, &pack, stripe, throttle).await?;
+    let check = {
+        let pack = pack.clone();
+        move || check_excerpts(&keyring, &pack.commit, stored, &expected)
+    };
+    blocking(cluster.env.as_ref(), check)
+        .await
+        .ok_or_else(shutdown_error)??;
+
+    stripe.0 += 1;
+    let stored_manifest = read_back_stripe(cluster, &pack, stripe, throttle).await?;
     if !PackManifest::decode(&stored_manifest).is_ok_and(|stored| stored == *manifest) {
         let reason = "the manifest stripe differs from the manifest in the catalog";
         return Err(VerifyError::Invalid(reason.to_owned()));
@@ -107,60 +115,149 @@ pub async fn verify_pack(
     Ok(())
 }
 
-/// Decrypts and checks the content stripes in order.
-struct ContentPass {
-    pack: Arc<CommittedVersion>,
-    decryptor: Decryptor,
-    check: ContentCheck,
-}
-
-impl ContentPass {
-    fn push(&mut self, stored: Bytes) -> Result<(), VerifyError> {
-        let plaintext = self
-            .decryptor
-            .decrypt(&self.pack.commit, stored)
-            .map_err(|error| key_error(error, "the content"))?;
-        self.check.push(&plaintext).map_err(VerifyError::Invalid)
-    }
-}
-
-/// Checks the sizes and offsets on which the other checks rely, and returns the end of the last
-/// extent.
-fn check_structure(pack: &CommitRecord, manifest: &PackManifest) -> Result<u64, String> {
+/// Checks the sizes on which the other checks rely.
+fn check_structure(pack: &CommitRecord, manifest: &PackManifest) -> Result<(), String> {
     manifest.validate(pack)?;
     let has_valid_stripes = pack.stripes.iter().all(|stripe| {
         stripe.stripe_bytes <= STRIPE_BYTES_MAX && stripe.placement.len() == pack.code.total()
     });
-    // Range reads skip a frame without content, and would then lose their position.
-    let has_no_empty_frames = pack.content_stripes().iter().all(|stripe| {
-        let length = content_bytes(stripe.stripe_bytes.min(STRIPE_BYTES_MAX));
-        length > 0 && stored_bytes(length) == stripe.stripe_bytes
-    });
-    if !has_valid_stripes || !has_no_empty_frames || pack.plaintext_bytes() != pack.size_bytes {
+    if !has_valid_stripes || pack.plaintext_bytes() != pack.size_bytes {
         return Err("the stripes do not match the size of the pack".to_owned());
     }
-    let mut members_end = 0;
-    for member in &manifest.members {
-        if member.extent.offset != members_end {
-            return Err(format!(
-                "the bytes at offset {members_end} belong to no member"
-            ));
-        }
-        members_end = member.extent.range().end;
-    }
-    if pack.size_bytes - members_end > TAIL_BYTES_MAX {
-        return Err(format!("the excerpts exceed {TAIL_BYTES_MAX} bytes"));
-    }
-    Ok(members_end)
+    Ok(())
 }
 
-/// Compares the metadata of each member with its original, and returns the expected content.
+/// Checks that the members fill the stripes before the excerpts, and returns the sections of the originals
+/// that each of those stripes must contain.
+fn expected_stripes(
+    pack: &CommitRecord,
+    manifest: &PackManifest,
+    originals: Vec<Option<CommittedVersion>>,
+) -> Result<Vec<Vec<SourceSection>>, String> {
+    let stripe_count = pack.content_stripes().len().saturating_sub(1);
+    let mut stripes = Vec::from_iter((0..stripe_count).map(|_| Vec::new()));
+    let mut ends = vec![0; stripe_count];
+    let is_padding = |end: u64, next: u64| (end..end + SHARDS_MAX as u64).contains(&next);
+    for (index, (member, original)) in manifest.members.iter().zip(originals).enumerate() {
+        let commit = member.to_commit(pack);
+        let sections = commit.extent_sections();
+        for section in &sections {
+            match ends.get_mut(section.stripe.0 as usize) {
+                Some(end) if is_padding(*end, section.stored.start) => *end = section.stored.end,
+                _ => return Err(format!("member {index} does not follow the previous one")),
+            }
+        }
+        let Some(version) = original.map(Arc::new) else {
+            continue;
+        };
+        let sources = version.commit.extent_sections();
+        let shape = |section: &Section| {
+            (
+                section.plaintext.clone(),
+                section.stored_bytes(),
+                section.is_last,
+                section.required_salt(),
+            )
+        };
+        if !sections.iter().map(shape).eq(sources.iter().map(shape)) {
+            return Err(format!(
+                "the sections of member {index} differ from the original"
+            ));
+        }
+        for (copy, section) in sections.iter().zip(sources) {
+            stripes[copy.stripe.0 as usize].push(SourceSection {
+                version: version.clone(),
+                section,
+                offset: copy.stored.start,
+            });
+        }
+    }
+    let mut filled = ends.iter().zip(&pack.stripes);
+    if filled.any(|(end, stripe)| !is_padding(*end, stripe.stripe_bytes)) {
+        return Err("the end of a stripe belongs to no member".to_owned());
+    }
+    Ok(stripes)
+}
+
+/// Checks that a stripe is intact and contains `sections`.
+async fn check_stripe(
+    cluster: &Arc<Cluster>,
+    pack: &Arc<CommittedVersion>,
+    stripe: StripeIndex,
+    sections: &[SourceSection],
+    throttle: Throttle<'_>,
+) -> Result<(), VerifyError> {
+    let record = &pack.commit.stripes[stripe.0 as usize];
+    let joined = JoinedStripe {
+        sections,
+        stripe_bytes: record.stripe_bytes,
+    };
+    throttle(record.stripe_bytes).await?;
+    let layout = cluster.recent_layout().await?;
+    if joined
+        .has_root_of(cluster, &layout, &pack.commit, record)
+        .await
+    {
+        return check_shards(cluster, pack, stripe).await;
+    }
+    let stored = read_back_stripe(cluster, pack, stripe, throttle).await?;
+    let mut expected = stored.to_vec();
+    copy_sections(cluster, sections, &mut expected).await?;
+    if expected != stored {
+        return Err(VerifyError::Invalid(format!(
+            "stripe {stripe} differs from the originals"
+        )));
+    }
+    Ok(())
+}
+
+/// Checks the `stored` excerpt stripe. `expected` has the extent offset of each member and, if the
+/// original is known, the digest of its excerpt.
+fn check_excerpts(
+    keyring: &Keyring,
+    pack: &CommitRecord,
+    stored: Bytes,
+    expected: &BTreeMap<u64, Option<blake3::Hash>>,
+) -> Result<(), VerifyError> {
+    let plaintext = Encrypted::excerpts(keyring, pack)
+        .and_then(|section| section.ok_or(pacsvault_keys::Error::DecryptionFailed))
+        .and_then(|section| Decryptor::new(section).decrypt(stored))
+        .map_err(|error| key_error(error, "the excerpts"))?;
+    let invalid = |error: pack_format::Error| VerifyError::Invalid(error.to_string());
+    let trailer = Trailer::parse(&plaintext, plaintext.len() as u64).map_err(invalid)?;
+    for group in trailer.groups() {
+        let compressed = &plaintext[to_usize(group.stored.start)..to_usize(group.stored.end)];
+        for excerpt in group.decode(compressed).map_err(invalid)? {
+            let problem = match expected.get(&excerpt.extent_offset) {
+                None => "belongs to no member",
+                Some(Some(digest)) if *digest != excerpt_digest(&excerpt.pieces) => {
+                    "differs from the original"
+                }
+                Some(_) => continue,
+            };
+            return Err(VerifyError::Invalid(format!("an excerpt {problem}")));
+        }
+    }
+    Ok(())
+}
+
+fn excerpt_digest(pieces: &[Piece]) -> blake3::Hash {
+    let mut hasher = blake3::Hasher::new();
+    for piece in pieces {
+        hasher.update(&piece.offset.to_be_bytes());
+        hasher.update(&(piece.bytes.len() as u64).to_be_bytes());
+        hasher.update(&piece.bytes);
+    }
+    hasher.finalize()
+}
+
+/// Compares the metadata of each member with its original.
 fn check_members(
     keyring: &Keyring,
     pack: &CommitRecord,
     manifest: &PackManifest,
     originals: &[Option<CommittedVersion>],
-) -> Result<Vec<ExpectedMember>, VerifyError> {
+) -> Result<(), VerifyError> {
     if originals.len() != manifest.members.len() {
         let message = "internal error: the originals do not correspond to the members of the pack";
         return Err(RequestError::new(Class::Bug, ErrorCode::Internal, message).into());
@@ -168,28 +265,26 @@ fn check_members(
     keyring
         .decrypt_details(pack)
         .map_err(|error| key_error(error, "the details of the pack"))?;
-    let mut expected = Vec::new();
+    // Plaintexts are compared, because a key rotation may have rewrapped the original.
+    let decrypt = |commit: &CommitRecord| {
+        Ok((
+            keyring.decrypt_details(commit)?,
+            keyring.extent_key(commit)?,
+        ))
+    };
     for (index, (member, original)) in manifest.members.iter().zip(originals).enumerate() {
-        let details = keyring
-            .decrypt_details(&member.to_commit(pack))
+        let decrypted = decrypt(&member.to_commit(pack))
             .map_err(|error| key_error(error, &format!("the details of member {index}")))?;
         if let Some(original) = original {
-            // Plaintexts are compared, because a key rotation may have rewrapped the original.
-            let original_details = keyring
-                .decrypt_details(&original.commit)
+            let expected = decrypt(&original.commit)
                 .map_err(|error| key_error(error, &format!("the original of member {index}")))?;
-            if !is_same_version(member, original) || details != original_details {
+            if !is_same_version(member, original) || decrypted != expected {
                 let reason = format!("the metadata of member {index} differs from the original");
                 return Err(VerifyError::Invalid(reason));
             }
         }
-        expected.push(ExpectedMember {
-            extent: member.extent,
-            size_bytes: member.size_bytes,
-            digest: details.digest,
-        });
     }
-    Ok(expected)
+    Ok(())
 }
 
 fn is_same_version(member: &PackMember, original: &CommittedVersion) -> bool {
@@ -200,24 +295,6 @@ fn is_same_version(member: &PackMember, original: &CommittedVersion) -> bool {
         && member.size_bytes == commit.size_bytes
         && member.content_id == commit.content_id
         && member.media_type == commit.media_type
-}
-
-/// Reads the plaintext that follows the last member.
-async fn read_tail(source: &StripeSource, members_end: u64) -> Result<Bytes, VerifyError> {
-    let tail = source.read(members_end..source.committed.commit.size_bytes);
-    tail.bytes().await.map_err(|failure| {
-        let error = failure.for_current_record();
-        // The original message contains the study UID.
-        let message = format!("cannot read the end of the pack: {}", error.code);
-        if matches!(
-            error.code,
-            ErrorCode::DecryptionFailed | ErrorCode::ShardsMissing
-        ) {
-            VerifyError::Invalid(message)
-        } else {
-            VerifyError::Unavailable(RequestError { message, ..error })
-        }
-    })
 }
 
 /// Classifies a failure to decrypt `subject`. A key that this process lacks says nothing about the

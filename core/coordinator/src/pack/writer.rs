@@ -2,9 +2,11 @@
 //!
 //! # Invariants
 //!
-//! - The extent of a copied version is unchanged, and decodes to the digest in its record.
-//! - In addition to the coordinator's memory budget, a writer holds one stripe, one batch of
-//!   content, the sources that are read ahead, the manifest and the compressed excerpts.
+//! - The encrypted sections of a copied version are unchanged.
+//! - The first section of an extent starts at a row, so that a later pack can join it. Each further
+//!   section starts a stripe, which has its salt.
+//! - In addition to the coordinator's memory budget, a writer holds one stripe, one section of new
+//!   content, the stripes that it copies from, the manifest and the compressed excerpts.
 
 use std::{mem::take, sync::Arc};
 
@@ -14,23 +16,24 @@ use pacsvault_keys::{Keyring, WriteEncryptor, pack as pack_keys};
 use pacsvault_model::{
     catalog::{CommitRecord, CommittedVersion, command::Attribute},
     documents::PACK,
-    encryption::{PackState, Salt},
+    encryption::{PackExtent, PackState, Salt, content_bytes},
     ids::{Collection, Digest, ObjectKey, ProfileName, Tenant, VersionNumber, WallMillis},
-    pack::{MANIFEST_BYTES_MAX, MEMBERS_MAX, PackManifest, PackMember},
+    limits::STRIPE_BYTES_MAX,
+    pack::{MANIFEST_BYTES_MAX, MEMBERS_MAX, PackManifest, PackMember, is_member},
     shard::ObjectLabel,
 };
-use pacsvault_ports::{
-    env::blocking,
-    peer::{Class, ErrorCode, RequestError},
-};
+use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
-use super::read_ahead::ReadAhead;
+use super::{
+    join::{JoinedStripe, padded_bytes},
+    sources::{SourceSection, copy_sections, source_error, visit_excerpts},
+};
 use crate::{
-    cluster::shutdown_error,
-    compressor::{BATCH_BYTES, CompressedMember, Compressor},
+    compressor::{BATCH_BYTES, Compressor},
     coordinator::Coordinator,
-    member_reader::corrupt_pack_error,
-    pack_format::{self, MemberRead},
+    encrypt::{ExtentEncryptor, excerpt_stripe},
+    memory::to_usize,
+    pack_format::ExcerptWriter,
     put::{random_data_key, resolve_profile},
     stripe_writer::{StoredStripe, StripePlan, StripeWriter, compute},
     throttle::Throttle,
@@ -66,10 +69,24 @@ pub struct WrittenPack {
     pub manifest: PackManifest,
 }
 
-/// The side on which adding a member failed.
-enum MemberError {
-    Source(RequestError),
-    Pack(RequestError),
+/// The stripe that is being filled.
+#[derive(Default)]
+struct OpenStripe {
+    stripe_bytes: u64,
+    salt: Salt,
+    /// The sections of new members, at their positions.
+    bytes: Vec<u8>,
+    sources: Vec<SourceSection>,
+}
+
+/// A new member whose extent is being written.
+#[derive(Default)]
+struct OpenExtent {
+    /// The plaintext that has not been encrypted yet.
+    plaintext: Vec<u8>,
+    encryptor: ExtentEncryptor,
+    /// The position of the first section in the pack.
+    offset: Option<u64>,
 }
 
 /// A pack that is being written. Members must be added in ascending order of key and version.
@@ -83,19 +100,21 @@ pub struct PackWriter<'a> {
     /// Selects the key generation, so that equal shared attributes have equal ciphertexts.
     started_at: WallMillis,
     throttle: Throttle<'a>,
-    compressor: Box<Compressor>,
-    /// The plaintext of the stripe that is being filled.
-    buffer: Vec<u8>,
+    open: OpenStripe,
+    /// The total size of the stripes before `open`.
+    closed_bytes: u64,
+    /// See [`CommitRecord::plaintext_bytes`].
+    size_bytes: u64,
     stripes: StripeWriter,
+    excerpts: ExcerptWriter,
     manifest: PackManifest,
-    /// The number of members whose content was started. It exceeds the number of members in the
-    /// manifest if one of them was not completed.
-    started_members: usize,
+    /// Set during a call, so that it stays set if the call fails or is canceled.
+    is_interrupted: bool,
 }
 
 impl<'a> PackWriter<'a> {
-    /// Starts a pack. `throttle` is charged for the input of each member, at least once per MiB,
-    /// and for the shard bytes of each stripe.
+    /// Starts a pack. `throttle` is charged for the input of each member, and for the shard
+    /// bytes of each stripe that this process encodes.
     ///
     /// # Errors
     ///
@@ -142,13 +161,15 @@ impl<'a> PackWriter<'a> {
             coordinator: coordinator.clone(),
             keyring,
             encryptor,
-            buffer: Vec::new(),
+            open: OpenStripe::default(),
+            closed_bytes: 0,
+            size_bytes: 0,
             started_at,
             throttle,
-            compressor: Box::default(),
+            excerpts: ExcerptWriter::default(),
             stripes: StripeWriter::new(cluster.clone(), plan),
             manifest: PackManifest::default(),
-            started_members: 0,
+            is_interrupted: false,
         })
     }
 
@@ -156,23 +177,27 @@ impl<'a> PackWriter<'a> {
     ///
     /// # Errors
     ///
-    /// Fails if a version is unreadable or does not match its digest, or if the pack cannot be
-    /// stored. The message contains no object keys.
+    /// Fails if a version is unreadable, or if the pack cannot be stored. The message contains no
+    /// object keys. [`Self::finish`] can also find that a version is unreadable.
     pub async fn add_versions(&mut self, sources: &[CommittedVersion]) -> Result<(), RequestError> {
-        let mut read_ahead = ReadAhead::default();
-        for (index, source) in sources.iter().enumerate() {
-            match self.copy_first(&mut read_ahead, &sources[index..]).await {
-                Ok(()) => {}
-                Err(MemberError::Pack(error)) => return Err(error),
-                Err(MemberError::Source(error)) => {
-                    let message = format!(
-                        "cannot read an instance from write {} for packing: {}",
-                        source.commit.write_id, error.code
-                    );
-                    return Err(RequestError { message, ..error });
-                }
-            }
+        self.begin_members(sources.len())?;
+        let first = self.manifest.members.len();
+        for source in sources {
+            self.add_version(source).await?;
         }
+        let members = &self.manifest.members[first..];
+        let excerpts = &mut self.excerpts;
+        visit_excerpts(
+            &self.coordinator,
+            sources,
+            self.throttle,
+            |position, pieces| {
+                // An excerpt that exceeds a limit is omitted, and readers use the content instead.
+                excerpts.add(members[position].extent.offset, &pieces);
+            },
+        )
+        .await?;
+        self.is_interrupted = false;
         Ok(())
     }
 
@@ -187,30 +212,55 @@ impl<'a> PackWriter<'a> {
         member: NewMember,
         content: impl Stream<Item = Result<Bytes, RequestError>> + Send,
     ) -> Result<Digest, RequestError> {
-        self.begin_member()?;
+        self.begin_members(1)?;
+        let cluster = self.coordinator.committer.cluster.clone();
+        let mut compressor = Box::<Compressor>::default();
+        let mut open = OpenExtent::default();
         let mut content = content.boxed();
         while let Some(piece) = content.next().await {
             let mut piece = piece?;
             while !piece.is_empty() {
-                self.compress(piece.split_to(piece.len().min(BATCH_BYTES)))
-                    .await?;
+                let batch = piece.split_to(piece.len().min(BATCH_BYTES));
+                (self.throttle)(batch.len() as u64).await?;
+                let mut plaintext = take(&mut open.plaintext);
+                (compressor, open.plaintext) = compute(&cluster, batch.len(), move || {
+                    compressor.push(&batch, &mut plaintext);
+                    (compressor, plaintext)
+                })
+                .await?;
+                self.add_sections(&mut open, false).await?;
             }
         }
-        let mut rest = Vec::new();
-        let compressed = self.compressor.end_member(&mut rest);
-        self.write(&rest).await?;
+        let compressed = compressor.finish(&mut open.plaintext);
         if member
             .declared_digest
             .is_some_and(|declared| declared != compressed.digest)
         {
-            return Err(digest_mismatch(Class::Reject));
+            let message =
+                "the content of an instance does not match its digest; nothing was stored";
+            return Err(RequestError::new(
+                Class::Reject,
+                ErrorCode::DigestMismatch,
+                message,
+            ));
         }
+        self.add_sections(&mut open, true).await?;
+        let (offset, extent_key) = open
+            .offset
+            .zip(open.encryptor.key)
+            .expect("an extent has a section");
+        let extent = PackExtent {
+            offset,
+            length: compressed.extent_bytes,
+        };
+        self.excerpts.add(offset, &compressed.excerpt);
         let description = pack_keys::NewMember {
             key: &member.key,
             size_bytes: compressed.size_bytes,
             digest: compressed.digest,
             attributes: &member.attributes,
-            extent: compressed.extent,
+            extent,
+            extent_key: &extent_key,
         };
         let metadata =
             pack_keys::new_member(&self.keyring, &self.encryptor.content_key, &description)?;
@@ -222,11 +272,12 @@ impl<'a> PackWriter<'a> {
             size_bytes: compressed.size_bytes,
             content_id: metadata.content_id,
             media_type: member.media_type,
-            extent: compressed.extent,
+            extent,
             details: metadata.details,
             study: metadata.study,
             series: metadata.series,
         });
+        self.is_interrupted = false;
         Ok(compressed.digest)
     }
 
@@ -244,7 +295,7 @@ impl<'a> PackWriter<'a> {
     /// Returns `PV-OBJECT-TOO-LARGE` if the manifest exceeds its limit. Also fails if the members
     /// are not instances of the study in ascending order, or if the pack cannot be stored.
     pub async fn finish(mut self) -> Result<WrittenPack, RequestError> {
-        self.check_complete()?;
+        self.begin_members(0)?;
         let manifest = take(&mut self.manifest);
         let encoded_manifest = manifest.encode();
         if encoded_manifest.len() > MANIFEST_BYTES_MAX {
@@ -258,14 +309,12 @@ impl<'a> PackWriter<'a> {
                 message,
             ));
         }
-        let compressor = take(&mut self.compressor);
-        let env = self.coordinator.committer.cluster.env.as_ref();
-        let tail = blocking(env, move || compressor.finish())
-            .await
-            .ok_or_else(shutdown_error)?;
-        self.write(&tail).await?;
-        self.send_content(true).await?;
-        let (size_bytes, digest) = self.stripes.plaintext();
+        Box::pin(self.close_stripe()).await?;
+        let excerpts = take(&mut self.excerpts).finish();
+        let stripe = excerpt_stripe(&self.encryptor.content_key, &excerpts);
+        let size_bytes = self.size_bytes + excerpts.len() as u64;
+        self.send(stripe, None).await?;
+        let digest = Digest::of(&encoded_manifest);
         let (content_id, mut encryption) = self
             .encryptor
             .commit_metadata(digest, size_bytes, size_bytes);
@@ -280,17 +329,11 @@ impl<'a> PackWriter<'a> {
             coordinator: self.coordinator.committer.signer_name(),
             encryption,
         };
-        let reservation = self
-            .stripes
-            .admit(encoded_manifest.len(), self.throttle)
-            .await?;
         let stripe = StoredStripe {
             bytes: encoded_manifest,
             salt: Salt::default(),
         };
-        self.stripes
-            .send(stripe, Some(object.clone()), reservation)
-            .await?;
+        self.send(stripe, Some(object.clone())).await?;
         let commit = Box::pin(self.stripes.finish(object)).await?;
         manifest
             .validate(&commit)
@@ -298,18 +341,11 @@ impl<'a> PackWriter<'a> {
         Ok(WrittenPack { commit, manifest })
     }
 
-    fn check_complete(&self) -> Result<(), RequestError> {
-        if self.started_members == self.manifest.members.len() {
-            Ok(())
-        } else {
-            Err(invalid_pack("an earlier member was not completed"))
+    fn begin_members(&mut self, count: usize) -> Result<(), RequestError> {
+        if std::mem::replace(&mut self.is_interrupted, true) {
+            return Err(invalid_pack("an earlier member was not completed"));
         }
-    }
-
-    fn begin_member(&mut self) -> Result<(), RequestError> {
-        self.check_complete()?;
-        self.started_members += 1;
-        if self.started_members > MEMBERS_MAX {
+        if self.manifest.members.len() + count > MEMBERS_MAX {
             return Err(invalid_pack(&format!(
                 "it has more than {MEMBERS_MAX} members"
             )));
@@ -317,34 +353,37 @@ impl<'a> PackWriter<'a> {
         Ok(())
     }
 
-    /// Copies the first of the `remaining` sources.
-    async fn copy_first(
-        &mut self,
-        read_ahead: &mut ReadAhead,
-        remaining: &[CommittedVersion],
-    ) -> Result<(), MemberError> {
-        self.begin_member().map_err(MemberError::Pack)?;
-        let source = &remaining[0];
+    async fn add_version(&mut self, source: &CommittedVersion) -> Result<(), RequestError> {
         let commit = &source.commit;
-        let extent = read_ahead
-            .open_first(&self.coordinator, remaining)
-            .map_err(MemberError::Source)?;
-        let compressed = self.copy_extent(commit, extent).await?;
-        let expected = self
-            .coordinator
-            .committer
-            .details(source)
-            .map_err(MemberError::Source)?;
-        if compressed.digest != expected.digest {
-            return Err(MemberError::Source(digest_mismatch(Class::Corrupt)));
+        let version = Arc::new(source.clone());
+        let mut extent = commit.encryption.extent;
+        (self.throttle)(extent.length).await?;
+        for section in commit.extent_sections() {
+            // Stripes of an earlier pack are kept apart, so that each is joined on its own volumes.
+            let placement = &commit.stripes[section.stripe.0 as usize].placement;
+            let previous = self.open.sources.last();
+            if previous.is_some_and(|previous| previous.stripe().placement != *placement)
+                && is_member(commit)
+                && to_usize(self.open.stripe_bytes) > self.stripes.capacity() / 2
+            {
+                Box::pin(self.close_stripe()).await?;
+            }
+            let salt = section.required_salt();
+            let offset = self
+                .allocate(section.stored_bytes(), salt, section.is_last)
+                .await?;
+            if salt.is_none() {
+                extent.offset = self.closed_bytes + offset;
+            }
+            self.open.sources.push(SourceSection {
+                version: version.clone(),
+                section,
+                offset,
+            });
         }
-        let details = pack_keys::member_details(
-            &self.keyring,
-            &self.encryptor.content_key,
-            commit,
-            compressed.extent,
-        )
-        .map_err(|error| MemberError::Source(error.into()))?;
+        let details =
+            pack_keys::member_details(&self.keyring, &self.encryptor.content_key, commit, extent)
+                .map_err(|error| source_error(source, error.into()))?;
         self.manifest.members.push(PackMember {
             key: commit.key.clone(),
             version: source.version,
@@ -353,7 +392,7 @@ impl<'a> PackWriter<'a> {
             size_bytes: commit.size_bytes,
             content_id: commit.content_id,
             media_type: commit.media_type.clone(),
-            extent: compressed.extent,
+            extent,
             details,
             study: commit.encryption.study.clone(),
             series: commit.encryption.series.clone(),
@@ -361,92 +400,103 @@ impl<'a> PackWriter<'a> {
         Ok(())
     }
 
-    /// Appends the extent of `source` unchanged. It is decoded only for its digest and its excerpt.
-    async fn copy_extent(
+    /// Encrypts and adds each full section of `extent` that more plaintext follows, and the rest if it
+    /// `is_complete`.
+    async fn add_sections(
         &mut self,
-        source: &CommitRecord,
-        mut extent: impl Stream<Item = Result<Bytes, RequestError>> + Unpin,
-    ) -> Result<CompressedMember, MemberError> {
-        let corrupt = |error: pack_format::Error| {
-            MemberError::Source(corrupt_pack_error(source.write_id, error))
-        };
-        let length = source.encryption.extent.length;
-        let read = MemberRead::new(source.size_bytes, length, 0..source.size_bytes);
-        let (_, mut decoder) = read.and_then(|read| read.start(&[])).map_err(corrupt)?;
-        while let Some(piece) = extent.next().await {
-            for blocks in piece.map_err(MemberError::Source)?.chunks(BATCH_BYTES) {
-                (self.throttle)(blocks.len() as u64)
-                    .await
-                    .map_err(MemberError::Pack)?;
-                decoder.push(blocks);
-                let mut compressor = take(&mut self.compressor);
-                let decode = move || {
-                    while let Some(content) = decoder.pop()? {
-                        compressor.push_copied(&content);
-                    }
-                    Ok((compressor, decoder))
-                };
-                let decoded =
-                    blocking(self.coordinator.committer.cluster.env.as_ref(), decode).await;
-                (self.compressor, decoder) = decoded
-                    .ok_or_else(|| MemberError::Pack(shutdown_error()))?
-                    .map_err(corrupt)?;
-                self.write(blocks).await.map_err(MemberError::Pack)?;
-            }
-        }
-        decoder.finish().map_err(corrupt)?;
-        Ok(self.compressor.end_copied_member(length))
-    }
-
-    /// Appends one batch of a new member.
-    async fn compress(&mut self, batch: Bytes) -> Result<(), RequestError> {
-        (self.throttle)(batch.len() as u64).await?;
-        let mut compressor = take(&mut self.compressor);
-        let cluster = &self.coordinator.committer.cluster;
-        let (compressor, blocks) = compute(cluster, batch.len(), move || {
-            let mut blocks = Vec::with_capacity(batch.len());
-            compressor.push(&batch, &mut blocks);
-            (compressor, blocks)
-        })
-        .await?;
-        self.compressor = compressor;
-        self.write(&blocks).await
-    }
-
-    /// Appends plaintext. A full stripe is sent only when more follows, because the last content
-    /// stripe is encrypted differently.
-    async fn write(&mut self, mut plaintext: &[u8]) -> Result<(), RequestError> {
+        extent: &mut OpenExtent,
+        is_complete: bool,
+    ) -> Result<(), RequestError> {
+        let cluster = self.coordinator.committer.cluster.clone();
         let capacity = self.stripes.capacity();
-        while !plaintext.is_empty() {
-            if self.buffer.len() == capacity {
-                Box::pin(self.send_content(false)).await?;
-            }
-            let free_bytes = capacity - self.buffer.len();
-            let (piece, rest) = plaintext.split_at(free_bytes.min(plaintext.len()));
+        while extent.plaintext.len() > capacity || (is_complete && !extent.plaintext.is_empty()) {
+            let rest = extent
+                .plaintext
+                .split_off(extent.plaintext.len().min(capacity));
+            let is_last = rest.is_empty();
+            let plaintext = std::mem::replace(&mut extent.plaintext, rest);
+            let key = &self.encryptor.content_key;
+            let section = extent
+                .encryptor
+                .encrypt(&cluster, key, plaintext, is_last)
+                .await?;
+            let salt = extent.offset.map(|_| section.salt);
+            let offset = self
+                .allocate(section.bytes.len() as u64, salt, is_last)
+                .await?;
+            extent.offset.get_or_insert(self.closed_bytes + offset);
+            let bytes = &mut self.open.bytes;
             // Growing the buffer copies it, so a large one is allocated once.
-            if self.stripes.plaintext().0 > 0 || self.buffer.len() + piece.len() > capacity / 4 {
-                self.buffer.reserve_exact(free_bytes);
+            if to_usize(self.open.stripe_bytes) > capacity / 4 {
+                let stripe_bytes = to_usize(cluster.options.stripe_bytes);
+                bytes.reserve_exact(stripe_bytes.saturating_sub(bytes.len()));
             }
-            self.buffer.extend_from_slice(piece);
-            plaintext = rest;
+            bytes.resize(to_usize(offset), 0);
+            bytes.extend_from_slice(&section.bytes);
         }
         Ok(())
     }
 
-    async fn send_content(&mut self, is_last: bool) -> Result<(), RequestError> {
-        let plaintext = take(&mut self.buffer);
-        let reservation = self.stripes.admit(plaintext.len(), self.throttle).await?;
-        let stripe = self
-            .stripes
-            .encrypt(&self.encryptor.content_key, plaintext, is_last)
-            .await?;
-        self.stripes.send(stripe, None, reservation).await
+    /// Makes room for a section, and returns its offset in the open stripe. `salt` is set unless it is the
+    /// first section of its extent.
+    async fn allocate(
+        &mut self,
+        stored_bytes: u64,
+        salt: Option<Salt>,
+        is_last: bool,
+    ) -> Result<u64, RequestError> {
+        let needed_bytes = padded_bytes(self.stripes.plan.profile.code, stored_bytes, is_last);
+        let stripe_bytes_max = self.coordinator.committer.cluster.options.stripe_bytes;
+        if salt.is_some() || self.open.stripe_bytes + needed_bytes > stripe_bytes_max {
+            Box::pin(self.close_stripe()).await?;
+            self.open.salt = salt.unwrap_or_default();
+        }
+        let offset = self.open.stripe_bytes;
+        self.open.stripe_bytes = (offset + needed_bytes).min(STRIPE_BYTES_MAX);
+        Ok(offset)
     }
-}
 
-fn digest_mismatch(class: Class) -> RequestError {
-    let message = "the content of an instance does not match its digest; nothing was stored";
-    RequestError::new(class, ErrorCode::DigestMismatch, message)
+    /// Stores the open stripe, unless it is empty.
+    async fn close_stripe(&mut self) -> Result<(), RequestError> {
+        let OpenStripe {
+            stripe_bytes,
+            salt,
+            mut bytes,
+            sources,
+        } = take(&mut self.open);
+        if stripe_bytes == 0 {
+            return Ok(());
+        }
+        self.closed_bytes += stripe_bytes;
+        self.size_bytes += content_bytes(stripe_bytes);
+        let cluster = self.coordinator.committer.cluster.clone();
+        let joined = JoinedStripe {
+            sections: &sources,
+            stripe_bytes,
+        };
+        let index = self.stripes.next_index();
+        if let Some(record) = joined
+            .write(&cluster, &self.stripes.plan, index, salt)
+            .await?
+        {
+            return self.stripes.add_durable(record).await;
+        }
+        bytes.resize(to_usize(stripe_bytes), 0);
+        copy_sections(&cluster, &sources, &mut bytes).await?;
+        self.send(StoredStripe { bytes, salt }, None).await
+    }
+
+    async fn send(
+        &mut self,
+        stripe: StoredStripe,
+        object: Option<ObjectLabel>,
+    ) -> Result<(), RequestError> {
+        let reservation = self
+            .stripes
+            .admit(stripe.bytes.len(), self.throttle)
+            .await?;
+        self.stripes.send(stripe, object, reservation).await
+    }
 }
 
 fn invalid_pack(reason: &str) -> RequestError {

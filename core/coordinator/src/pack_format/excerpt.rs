@@ -44,7 +44,7 @@ impl fmt::Debug for Piece {
 /// The excerpt of one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberExcerpt {
-    /// The offset of the member's extent in the pack's plaintext, which identifies the member.
+    /// The offset of the member's extent in the pack, which identifies the member.
     pub extent_offset: u64,
     pub pieces: Vec<Piece>,
 }
@@ -52,7 +52,7 @@ pub struct MemberExcerpt {
 /// The location of the compressed excerpts of some consecutive members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExcerptGroup {
-    /// The range of the group in the pack's plaintext.
+    /// The range of the group in the excerpt section.
     pub stored: Range<u64>,
     /// The extent offsets of the members whose excerpts can be in this group.
     pub(crate) extent_offsets: Range<u64>,

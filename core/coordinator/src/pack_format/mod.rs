@@ -1,8 +1,4 @@
-//! The plaintext format of every write. A loose write consists of one extent.
-//!
-//! ```text
-//! member extent ‖ … ‖ member extent ‖ excerpt group ‖ … ‖ excerpt group ‖ trailer
-//! ```
+//! The plaintext formats of every write: the extent of each version, and the excerpts of all of them.
 //!
 //! This module performs no I/O and no cryptography. It tells a reader which byte ranges to fetch and
 //! decodes them. `docs/reference/pack-format.md` specifies the complete format.

@@ -1,12 +1,12 @@
-//! The end of a pack's plaintext: the excerpt groups, and the trailer that locates them.
+//! The excerpt section of a write: the excerpt groups, and the trailer that locates them.
 //!
 //! ```text
 //! trailer  entry ‖ … ‖ entry ‖ footer
 //! entry    extent offset of the group's first member (8) ‖ stored length (4) ‖ content length (4)
-//! footer   end of the last extent (8) ‖ group count (4) ‖ format version (4) ‖ "PVLTPACK"
+//! footer   group count (4) ‖ format version (4) ‖ "PVLTPACK"
 //! ```
 //!
-//! Integers are big-endian. The groups fill the space between the last extent and the trailer.
+//! Integers are big-endian. The groups fill the space before the trailer.
 
 use std::ops::Range;
 
@@ -19,18 +19,18 @@ use crate::pack_format::{
 };
 
 /// The version of the format that this module reads and writes.
-pub const FORMAT_VERSION: u32 = 1;
+pub const FORMAT_VERSION: u32 = 2;
 const MAGIC: &[u8] = b"PVLTPACK";
 const ENTRY_BYTES: usize = 16;
-const FOOTER_BYTES: usize = 24;
+const FOOTER_BYTES: usize = 16;
 /// The maximum number of groups. It lets a reader fetch any trailer with one small read.
 const GROUPS_MAX: usize = 1024;
 /// The uncompressed size that a group exceeds only if it consists of a single excerpt.
 const GROUP_TARGET_BYTES: usize = 256 << 10;
 /// The maximum stored size of a group. Zstandard expands incompressible input by less than 1%.
 const GROUP_STORED_BYTES_MAX: u64 = 17 << 20;
-/// The maximum size of the excerpts that a writer buffers for one pack.
-const BUFFERED_BYTES_MAX: usize = 32 << 20;
+/// The maximum size of the excerpts that a writer buffers. The section must fit in one stripe.
+const BUFFERED_BYTES_MAX: usize = 15 << 20;
 
 /// Collects the excerpts of a pack's members, and encodes the excerpt section and the trailer.
 #[derive(Default)]
@@ -49,10 +49,10 @@ pub struct ExcerptWriter {
 impl ExcerptWriter {
     /// Adds the excerpt of the member whose extent starts at `extent_offset`.
     ///
-    /// Returns `false`, and omits the excerpt, if it would exceed a size limit, or if the members or
-    /// the pieces are not in ascending order. The pack is valid in either case.
+    /// Returns `false`, and omits the excerpt, if it is empty or would exceed a size limit, or if the
+    /// members or the pieces are not in ascending order. The pack is valid in either case.
     pub fn add(&mut self, extent_offset: u64, pieces: &[Piece]) -> bool {
-        if self.last_extent_offset >= Some(extent_offset) {
+        if pieces.is_empty() || self.last_extent_offset >= Some(extent_offset) {
             return false;
         }
         let Some(excerpt) = encode_excerpt(extent_offset, pieces) else {
@@ -73,13 +73,12 @@ impl ExcerptWriter {
         true
     }
 
-    /// Returns the rest of the plaintext of a pack whose last extent ends at `members_end`.
-    pub fn finish(mut self, members_end: u64) -> Vec<u8> {
+    /// Returns the plaintext of the excerpt section.
+    pub fn finish(mut self) -> Vec<u8> {
         self.close_group();
         let group_count = self.group_count();
         let mut output = self.section;
         output.extend_from_slice(&self.entries);
-        output.put_u64(members_end);
         output.put_u32(to_u32(group_count));
         output.put_u32(FORMAT_VERSION);
         output.extend_from_slice(MAGIC);
@@ -106,28 +105,26 @@ impl ExcerptWriter {
 /// The validated trailer of a pack.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trailer {
-    members_end: u64,
     groups: Vec<ExcerptGroup>,
 }
 
 impl Trailer {
-    /// Returns a range that contains the trailer of any pack with `pack_bytes` of plaintext.
-    pub fn tail_range(pack_bytes: u64) -> Range<u64> {
+    /// Returns a range that contains the trailer of any section with `section_bytes` of plaintext.
+    pub fn tail_range(section_bytes: u64) -> Range<u64> {
         let trailer_bytes_max = GROUPS_MAX * ENTRY_BYTES + FOOTER_BYTES;
-        pack_bytes.saturating_sub(trailer_bytes_max as u64)..pack_bytes
+        section_bytes.saturating_sub(trailer_bytes_max as u64)..section_bytes
     }
 
-    /// Parses the trailer at the end of `tail`, which is a suffix of the pack's plaintext.
+    /// Parses the trailer at the end of `tail`, which is a suffix of the section's plaintext.
     ///
     /// # Errors
     ///
     /// Returns [`Error::UnsupportedVersion`] or [`Error::InvalidTrailer`].
-    pub fn parse(tail: &[u8], pack_bytes: u64) -> Result<Self, Error> {
+    pub fn parse(tail: &[u8], section_bytes: u64) -> Result<Self, Error> {
         let (preceding, footer) = tail
             .split_last_chunk::<FOOTER_BYTES>()
             .ok_or(Error::InvalidTrailer)?;
         let mut footer = footer.strip_suffix(MAGIC).ok_or(Error::InvalidTrailer)?;
-        let members_end = footer.get_u64();
         let group_count = footer.get_u32() as usize;
         let version = footer.get_u32();
         if version != FORMAT_VERSION {
@@ -137,21 +134,13 @@ impl Trailer {
             return Err(Error::InvalidTrailer);
         }
         let entries = &preceding[preceding.len() - group_count * ENTRY_BYTES..];
-        let groups = parse_entries(entries, members_end).ok_or(Error::InvalidTrailer)?;
-        let groups_end = groups.last().map_or(members_end, |group| group.stored.end);
+        let groups = parse_entries(entries).ok_or(Error::InvalidTrailer)?;
+        let groups_end = groups.last().map_or(0, |group| group.stored.end);
         let trailer_bytes = (entries.len() + FOOTER_BYTES) as u64;
-        if groups_end.checked_add(trailer_bytes) != Some(pack_bytes) {
+        if groups_end.checked_add(trailer_bytes) != Some(section_bytes) {
             return Err(Error::InvalidTrailer);
         }
-        Ok(Self {
-            members_end,
-            groups,
-        })
-    }
-
-    /// Returns the offset at which the last extent ends and the excerpt section starts.
-    pub fn members_end(&self) -> u64 {
-        self.members_end
+        Ok(Self { groups })
     }
 
     /// Returns the excerpt groups in order. Each starts where the previous one ends.
@@ -169,9 +158,9 @@ impl Trailer {
     }
 }
 
-fn parse_entries(entries: &[u8], members_end: u64) -> Option<Vec<ExcerptGroup>> {
+fn parse_entries(entries: &[u8]) -> Option<Vec<ExcerptGroup>> {
     let mut groups: Vec<ExcerptGroup> = Vec::new();
-    let mut start = members_end;
+    let mut start = 0_u64;
     for entry in entries.as_chunks::<ENTRY_BYTES>().0 {
         let mut entry = entry.as_slice();
         let first_extent_offset = entry.get_u64();
@@ -188,7 +177,7 @@ fn parse_entries(entries: &[u8], members_end: u64) -> Option<Vec<ExcerptGroup>> 
         let end = start.checked_add(stored_bytes)?;
         groups.push(ExcerptGroup {
             stored: start..end,
-            extent_offsets: first_extent_offset..members_end,
+            extent_offsets: first_extent_offset..u64::MAX,
             content_bytes,
         });
         start = end;

@@ -4,37 +4,39 @@
 use bytes::Bytes;
 use pacsvault_coordinator::{
     pack::VerifyError,
-    pack_format::{ExcerptWriter, MemberEncoder, Piece},
+    pack_format::{ExcerptWriter, Piece},
 };
-use pacsvault_keys::{ContentKey, Keys, pack as pack_keys};
+use pacsvault_keys::{ExtentKey, Keys, WriteEncryptor, pack as pack_keys};
 use pacsvault_model::{
     codec::Coder,
-    ids::{Digest, StripeIndex},
-    interleave::interleave,
-    shard::build_headers,
+    ids::{Digest, ShardIndex, StripeIndex},
+    interleave::{deinterleave, interleave},
+    shard::{ShardId, build_headers},
 };
 use pacsvault_ports::peer::ErrorCode;
 
 use crate::support::{
     content,
-    packs::{PackedStudy, attributes},
+    packs::{PackedStudy, attributes, image},
 };
 
-/// The members are incompressible, so a changed byte of content still decodes.
-const MEMBER_BYTES: usize = 140_000;
+const PIXEL_BYTES: u32 = 140_000;
+const DATA_KEY: [u8; 32] = [7; 32];
 
-/// The parts of a pack of two members with one content stripe. Unless a test changes them, they
-/// form a valid pack.
+/// The parts of a pack of two members in one joined stripe. Unless a test changes them, they form a
+/// valid pack.
 struct Forgery {
     study: PackedStudy,
-    key: ContentKey,
+    encryptor: WriteEncryptor,
+    /// The key that [`Self::describe_first_member`] stores.
+    extent_key: ExtentKey,
+    /// The stored bytes of the joined stripe.
     extents: Vec<u8>,
     excerpt_extent_offset: u64,
     excerpt: Piece,
     /// The manifest stripe, if it differs from the manifest in the catalog.
     stored_manifest: Option<Vec<u8>>,
-    is_interleaved: bool,
-    /// Changes the shards before their Merkle root is computed.
+    /// Changes the shards of the joined stripe before their Merkle root is computed.
     edit_shards: fn(&mut [Bytes]),
     /// Changes the records or the volumes after the pack has been stored.
     edit_stored: fn(&mut PackedStudy),
@@ -42,27 +44,50 @@ struct Forgery {
 
 impl Forgery {
     async fn new() -> Self {
-        let content = content(MEMBER_BYTES);
-        let study = PackedStudy::new(&[content.clone(), content.clone()], |_| {}).await;
+        let file = image(PIXEL_BYTES);
+        let mut study = PackedStudy::new(&[file.clone(), file.clone()], |_| {}).await;
         let commit = &study.pack.commit;
         let keyring = study.coordinator.keyring().unwrap();
-        let mut extent = Vec::new();
-        let mut encoder = MemberEncoder::default();
-        encoder.push(&content, &mut extent);
-        encoder.finish(&mut extent);
+        let collection = commit.key.collection();
+        let encryptor = pack_keys::begin_pack(
+            &keyring,
+            &commit.key.tenant,
+            &collection,
+            commit.write_id,
+            DATA_KEY,
+        )
+        .unwrap();
+        for (member, original) in study.manifest.members.iter_mut().zip(&study.originals) {
+            member.details = pack_keys::member_details(
+                &keyring,
+                &encryptor.content_key,
+                &original.commit,
+                member.extent,
+            )
+            .unwrap();
+        }
+        let data_shards = (0..4)
+            .zip(&commit.stripes[0].placement)
+            .map(|(shard, volume)| {
+                let id = ShardId {
+                    write_id: commit.write_id,
+                    stripe: StripeIndex(0),
+                    shard: ShardIndex(shard),
+                };
+                study.cluster.state().shards[&(*volume, id)].1.clone()
+            });
+        let stripe_bytes = commit.stripes[0].stripe_bytes.try_into().unwrap();
         Self {
-            key: keyring
-                .unwrap_content_key(&commit.key, &commit.encryption)
-                .unwrap(),
+            encryptor,
+            extent_key: keyring.extent_key(&study.originals[0].commit).unwrap(),
+            extents: deinterleave(&Vec::from_iter(data_shards), stripe_bytes).unwrap(),
             study,
-            extents: extent.repeat(2),
             excerpt_extent_offset: 0,
             excerpt: Piece {
-                offset: 65_000,
-                bytes: content.slice(65_000..66_000),
+                offset: 0,
+                bytes: file.slice(..file.len() - PIXEL_BYTES as usize),
             },
             stored_manifest: None,
-            is_interleaved: true,
             edit_shards: |_| {},
             edit_stored: |_| {},
         }
@@ -77,9 +102,11 @@ impl Forgery {
             digest: Digest::of(content),
             attributes: &attributes(number),
             extent: member.extent,
+            extent_key: &self.extent_key,
         };
         let keyring = self.study.coordinator.keyring().unwrap();
-        let metadata = pack_keys::new_member(&keyring, &self.key, &description).unwrap();
+        let metadata =
+            pack_keys::new_member(&keyring, &self.encryptor.content_key, &description).unwrap();
         member.content_id = metadata.content_id;
         member.details = metadata.details;
     }
@@ -88,40 +115,39 @@ impl Forgery {
         let mut study = self.study;
         let mut excerpts = ExcerptWriter::default();
         assert!(excerpts.add(self.excerpt_extent_offset, &[self.excerpt]));
-        let tail = excerpts.finish(self.extents.len() as u64);
-        let plaintext = [self.extents, tail].concat();
         let commit = &mut study.pack.commit;
-        commit.size_bytes = plaintext.len() as u64;
-        commit.encryption.extent.length = commit.size_bytes;
-        let description = pack_keys::NewMember {
-            key: &commit.key,
-            size_bytes: commit.size_bytes,
-            digest: Digest::of(&plaintext),
-            attributes: &[],
-            extent: commit.encryption.extent,
-        };
-        let keyring = study.coordinator.keyring().unwrap();
-        let metadata = pack_keys::new_member(&keyring, &self.key, &description).unwrap();
-        commit.content_id = metadata.content_id;
-        commit.encryption.details = metadata.details;
-        let code = study.pack.commit.code;
-        let write_id = study.pack.commit.write_id;
-        let stripe_key = self
-            .key
-            .stripe_key(StripeIndex(0), &study.pack.commit.stripes[0].salt, 0);
-        let mut encrypted = stripe_key.encrypt(&plaintext, true);
-        if self.is_interleaved {
-            encrypted = interleave(code, &encrypted);
-        }
+        let salt = commit.stripes[1].salt;
+        let key = self
+            .encryptor
+            .content_key
+            .excerpt_key(&salt)
+            .section_key(&salt, 0);
         let manifest = self
             .stored_manifest
             .unwrap_or_else(|| study.manifest.encode());
-        for (index, bytes) in (0_u32..).zip([encrypted, manifest]) {
+        let stripes = [
+            self.extents,
+            key.encrypt(&excerpts.finish(), true),
+            manifest,
+        ];
+        for (record, bytes) in commit.stripes.iter_mut().zip(&stripes) {
+            record.stripe_bytes = bytes.len() as u64;
+        }
+        commit.size_bytes = commit.plaintext_bytes();
+        let code = commit.code;
+        let write_id = commit.write_id;
+        (commit.content_id, commit.encryption) =
+            self.encryptor
+                .commit_metadata(Digest([0; 32]), commit.size_bytes, commit.size_bytes);
+        for (index, bytes) in (0_u32..).zip(stripes) {
             let label = study.pack.shard_label(StripeIndex(index)).encode();
             let record = &mut study.pack.commit.stripes[index as usize];
-            record.stripe_bytes = bytes.len() as u64;
-            let mut shards = Coder::new(code).encode(bytes.into()).unwrap();
-            (self.edit_shards)(&mut shards);
+            let mut shards = Coder::new(code)
+                .encode(interleave(code, &bytes).into())
+                .unwrap();
+            if index == 0 {
+                (self.edit_shards)(&mut shards);
+            }
             let (root, headers) = build_headers(
                 write_id,
                 StripeIndex(index),
@@ -148,18 +174,16 @@ impl Forgery {
 type Attack = (&'static str, fn(&mut Forgery));
 
 const ATTACKS: &[Attack] = &[
-    ("does not match its digest", |pack| pack.extents[100] ^= 1),
-    ("block 0", |pack| pack.extents[0] = 9),
-    ("table", |pack| *pack.extents.last_mut().unwrap() ^= 1),
-    ("where the members end", |pack| pack.extents.push(0)),
-    ("excerpt differs", |pack| pack.excerpt.offset += 1),
-    ("excerpt extends past", |pack| {
-        pack.excerpt.offset = MEMBER_BYTES as u64
+    ("differs from the originals", |pack| pack.extents[100] ^= 1),
+    ("end of a stripe", |pack| pack.extents.extend([0; 32])),
+    ("sections of member 0 differ", |pack| {
+        pack.study.manifest.members[0].extent.length -= 1;
+        pack.describe_first_member(&image(PIXEL_BYTES), 100);
     }),
+    ("excerpt differs", |pack| pack.excerpt.offset += 1),
     ("excerpt belongs to no member", |pack| {
         pack.excerpt_extent_offset = 1
     }),
-    ("cannot read the end", |pack| pack.is_interleaved = false),
     ("Merkle root", |pack| {
         pack.edit_shards = |shards| shards.swap(4, 5)
     }),
@@ -169,13 +193,14 @@ const ATTACKS: &[Attack] = &[
         pack.stored_manifest = Some(manifest.encode());
     }),
     ("member 0 differs", |pack| {
-        let mut changed = content(MEMBER_BYTES).to_vec();
-        changed[0] ^= 1;
-        pack.extents[4] ^= 1;
-        pack.describe_first_member(&changed, 100);
+        pack.describe_first_member(b"other content", 100)
     }),
     ("member 0 differs", |pack| {
-        pack.describe_first_member(&content(MEMBER_BYTES), 7)
+        pack.describe_first_member(&image(PIXEL_BYTES), 7)
+    }),
+    ("member 0 differs", |pack| {
+        pack.extent_key = pack.encryptor.content_key.extent_key(&[0; 16]);
+        pack.describe_first_member(&image(PIXEL_BYTES), 100);
     }),
     ("member 0 differs", |pack| {
         let members = &mut pack.study.manifest.members;
@@ -193,12 +218,14 @@ const ATTACKS: &[Attack] = &[
     ("invalid extent", |pack| {
         pack.study.manifest.members[1].extent.length = u64::MAX
     }),
-    ("bytes at offset 0", |pack| {
+    ("member 0 does not follow", |pack| {
         pack.study.manifest.members.remove(0);
+        pack.study.originals.remove(0);
     }),
-    ("data key", |pack| {
-        let other = pack.study.originals[0].commit.encryption.key.clone();
-        pack.study.pack.commit.encryption.key = other;
+    ("details of the pack", |pack| {
+        pack.edit_stored = |study| {
+            study.pack.commit.encryption.key = study.originals[0].commit.encryption.key.clone();
+        };
     }),
     ("size of the pack", |pack| {
         pack.edit_stored = |study| study.pack.commit.size_bytes += 1
@@ -206,13 +233,16 @@ const ATTACKS: &[Attack] = &[
     ("wrong label", |pack| {
         pack.edit_stored = |study| study.pack.commit.profile_version += 1
     }),
+    ("wrong label", |pack| {
+        pack.edit_stored = |study| study.pack.commit.stripes[0].salt[0] ^= 1
+    }),
     ("no such shard", |pack| {
         pack.edit_stored = |study| study.pack.commit.stripes[0].placement.swap(4, 5)
     }),
     ("shard 5 is corrupt", |pack| {
         pack.edit_stored = |study| {
             for (header, data) in study.cluster.state().shards.values_mut() {
-                if header.id.shard.0 == 5 {
+                if header.id.write_id == study.pack.commit.write_id && header.id.shard.0 == 5 {
                     *data = vec![0; data.len()].into();
                 }
             }
@@ -265,7 +295,7 @@ async fn verification_is_postponed_without_keys() {
 #[tokio::test]
 async fn whole_read_fails_if_content_does_not_match_its_digest() {
     let mut forgery = Forgery::new().await;
-    forgery.extents[100] ^= 1;
+    forgery.describe_first_member(b"other content", 100);
     let study = forgery.store();
     let mut download = study
         .coordinator
@@ -283,5 +313,5 @@ async fn whole_read_fails_if_content_does_not_match_its_digest() {
         }
     };
     assert_eq!(error.code, ErrorCode::DecryptionFailed);
-    assert!(received_bytes < MEMBER_BYTES);
+    assert!(received_bytes < PIXEL_BYTES as usize);
 }

@@ -100,9 +100,8 @@ async fn slice_costs_about_its_compressed_size_with_any_site_down() {
             let (requests, bytes) = take_traffic(&study);
             let extent = member.commit.encryption.extent;
             assert!(requests <= 4 + stopped_nodes.len(), "{requests} requests");
-            // The extent is rounded to frames at both ends.
             assert!(
-                bytes as u64 <= extent.length + (129 << 10) && bytes < slice.len(),
+                bytes as u64 <= extent.length + 128 && bytes < slice.len(),
                 "{bytes} bytes for {extent:?} without nodes {stopped_nodes:?}"
             );
         }
@@ -168,7 +167,8 @@ async fn forged_stripe_length_cannot_shift_a_read_into_another_member() {
     let contents = [content(5_000), vec![1; 50].into(), vec![2; 50].into()];
     let study = PackedStudy::new(&contents, |options| options.stripe_bytes = 4_000).await;
     let mut member = study.activate().remove(1);
-    member.commit.stripes[0].stripe_bytes -= study.manifest.members[1].extent.length;
+    let offsets = [1, 2].map(|index| study.manifest.members[index].extent.offset);
+    member.commit.stripes[0].stripe_bytes -= offsets[1] - offsets[0];
     let error = read(&study, &member, 0..10).await.unwrap_err();
     assert_eq!(error.code, ErrorCode::DecryptionFailed);
 }
@@ -189,6 +189,7 @@ async fn download_resumes_wherever_its_content_moves() {
             study = PackedStudy::from_versions(study.cluster, study.coordinator, kept).await;
         } else if step == "re-encode" {
             reencode(&mut study).await;
+            study.originals.clear();
         }
         study.verify().await.expect(step);
         study.activate();
@@ -205,6 +206,32 @@ async fn download_resumes_wherever_its_content_moves() {
 }
 
 #[tokio::test]
+async fn shards_are_joined_unless_they_must_be_encoded_again() {
+    let contents = [image(200_001), image(300_002), image(100_003)];
+    let mut study = PackedStudy::new(&contents, |_| {}).await;
+    for (step, is_joined) in [("pack", true), ("purge", true), ("change the code", false)] {
+        if step == "change the code" {
+            reencode(&mut study).await;
+        }
+        if step != "pack" {
+            let kept = study.activate().split_off(1);
+            study = PackedStudy::from_versions(study.cluster, study.coordinator, kept).await;
+        }
+        study.verify().await.expect(step);
+        let (_, read_bytes) = take_traffic(&study);
+        assert_eq!(read_bytes < 5_000, is_joined, "{step}: {read_bytes} bytes");
+        let last = study
+            .manifest
+            .members
+            .last()
+            .unwrap()
+            .to_version(&study.pack);
+        assert!(read(&study, &last, 0..contents[2].len()).await.unwrap() == contents[2]);
+        take_traffic(&study);
+    }
+}
+
+#[tokio::test]
 async fn member_cannot_be_reencoded_alone() {
     let study = PackedStudy::new(&[content(10)], |_| {}).await;
     let member = &study.activate()[0];
@@ -215,7 +242,6 @@ async fn member_cannot_be_reencoded_alone() {
 #[tokio::test]
 async fn packing_completes_with_less_memory_than_one_stripe() {
     let mut contents = vec![content(90_000); 20];
-    // This source is too large to be read ahead.
     contents[3] = content(9 << 20);
     let study =
         PackedStudy::new(&contents, |options| options.stripe_memory_bytes = 256 << 10).await;
@@ -332,6 +358,7 @@ async fn assert_excerpt(study: &PackedStudy, version: CommittedVersion, expected
     let member = download.committed();
     let reader = ExcerptReader::open(&study.coordinator, member)
         .await
+        .unwrap()
         .unwrap();
     let group = reader.group_of(member).unwrap();
     let excerpts = group.decode(&reader.read(group).await.unwrap()).unwrap();

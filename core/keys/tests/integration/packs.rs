@@ -102,8 +102,8 @@ fn typical_member() -> CommitRecord {
 }
 
 #[test]
-fn typical_member_details_take_ten_bytes() {
-    assert_eq!(typical_member().encryption.details.len(), 10);
+fn typical_member_details_take_ten_bytes_and_a_key() {
+    assert_eq!(typical_member().encryption.details.len(), 10 + 32);
 }
 
 #[test]
@@ -174,6 +174,8 @@ proptest! {
         let repacked = move_into(&pack(3), &packed);
         prop_assert_eq!(&keyring.decrypt_details(&packed)?, &expected);
         prop_assert_eq!(&keyring.decrypt_details(&repacked)?, &expected);
+        let extent_key = keyring.extent_key(&loose)?;
+        prop_assert_eq!(&keyring.extent_key(&repacked)?, &extent_key);
 
         let member = NewMember {
             key: &loose.key,
@@ -181,6 +183,7 @@ proptest! {
             digest: DIGEST,
             attributes: &attributes,
             extent: EXTENT,
+            extent_key: &extent_key,
         };
         let imported = new_member(&keyring, &pack(2).content_key, &member)?;
         prop_assert_eq!(imported.content_id, packed.content_id);

@@ -11,7 +11,7 @@ use pacsvault_keys::{
 };
 use pacsvault_model::{
     catalog::command::Attribute,
-    ids::{ClusterId, Digest, ObjectKey, StripeIndex, WriteId},
+    ids::{ClusterId, Digest, ObjectKey, WriteId},
     pack::PackExtent,
 };
 use serde_json::{Value, json};
@@ -38,15 +38,16 @@ fn object_vector(keyring: &Keyring, key_text: &str, length: u8) -> Value {
     // The extent is one uncompressed block.
     let plaintext = [&[0, 0, 0, length], &content[..]].concat();
     let mut end = 0;
-    let stripes = plaintext.chunks(100).zip(0..).map(|(part, index)| {
+    let mut extent_key = None;
+    let stripes = plaintext.chunks(100).map(|part| {
         let offset = end as u64;
         end += part.len();
         let salt = encryptor
             .content_key
             .salt(&Digest::of(&plaintext[..end]), part.len());
-        let stored = encryptor
-            .content_key
-            .stripe_key(StripeIndex(index), &salt, offset)
+        let stored = extent_key
+            .get_or_insert_with(|| encryptor.content_key.extent_key(&salt))
+            .section_key(&salt, offset)
             .encrypt(part, end == plaintext.len());
         json!({"salt": hex(&salt), "stored": hex(&stored)})
     });
@@ -81,6 +82,7 @@ fn member_vector(keyring: &Keyring) -> Value {
             offset: 300,
             length: 11,
         },
+        extent_key: &pack.content_key.extent_key(&[5; 16]),
     };
     let metadata = new_member(keyring, &pack.content_key, &member).expect("short attributes");
     let (_, encryption) = pack.commit_metadata(Digest::of(b"pack"), 4, 4);

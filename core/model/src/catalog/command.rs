@@ -31,7 +31,9 @@ use crate::{
     shard::ShardId,
 };
 
-pub use super::record::{CommitRecord, CommittedVersion, Deletion, Relocation, StripeRecord};
+pub use super::record::{
+    CommitRecord, CommittedVersion, Deletion, Relocation, Section, StripeRecord,
+};
 pub use pacsvault_dicom::Attribute;
 
 /// The highest cluster version that this build supports. [`Command::version`] never exceeds it.

@@ -34,7 +34,7 @@ pub mod view;
 
 pub use command::{
     COMMANDS_VERSION, Command, CommitRecord, CommittedVersion, Lease, Outcome, Rejection, Relocate,
-    Replace, StripeRecord,
+    Replace, Section, StripeRecord,
 };
 pub use view::{View, ViewError};
 

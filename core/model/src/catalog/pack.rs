@@ -8,7 +8,8 @@
 //! # Invariants
 //!
 //! - The ID of a pack is the `encryption.write_id` of its record, which re-encoding preserves.
-//! - The last stripe of a pack holds its [`PackManifest`] and is not part of its content.
+//! - The last stripe of a pack holds its [`PackManifest`] and is not part of its content. The
+//!   stripe before it holds the excerpts, and the others hold the encrypted extents of the members.
 
 use bytes::Bytes;
 
@@ -18,7 +19,7 @@ use super::{
 };
 pub use crate::encryption::PackExtent;
 use crate::{
-    encryption::{Encryption, PackState},
+    encryption::{EXTENT_KEY_BYTES, Encryption, PackState},
     ids::{Collection, Digest, ObjectKey, StudyItem, Tenant, VersionNumber, WallMillis, WriteId},
     limits::{MEDIA_TYPE_BYTES_MAX, OBJECT_BYTES_MAX, details_bytes_max},
     origin::Origin,
@@ -27,7 +28,7 @@ use crate::{
 pub use crate::limits::{
     PACK_CONTENT_BYTES_MAX as CONTENT_BYTES_MAX, PACK_MEMBERS_MAX as MEMBERS_MAX,
 };
-/// The maximum size of an encoded manifest in bytes. A typical member needs 130 bytes.
+/// The maximum size of an encoded manifest in bytes. A typical member needs 160 bytes.
 pub const MANIFEST_BYTES_MAX: usize = 4 << 20;
 /// The start of the name of a pack. In a study, the catalog stores the names of other documents as
 /// hexadecimal digests, so they never have this prefix. In a bucket, it follows [`RESERVED_PREFIX`].
@@ -92,7 +93,8 @@ pub struct PackMember {
     pub content_id: Digest,
     pub media_type: String,
     pub extent: PackExtent,
-    /// The attributes of the object, encrypted and authenticated with the pack's data key.
+    /// The key of the extent and the attributes of the object, encrypted and authenticated with the
+    /// pack's data key.
     pub details: Bytes,
     /// See [`Encryption::study`].
     pub study: Bytes,
@@ -183,7 +185,9 @@ fn validate_member(
     }
     let extent = member.extent.range();
     let previous_end = previous.map_or(0, |previous| previous.extent.range().end);
-    if extent.is_empty() || extent.start < previous_end || extent.end > pack.size_bytes {
+    let stripes = pack.content_stripes().iter();
+    let stored_bytes = stripes.fold(0, |sum, stripe| stripe.stripe_bytes.saturating_add(sum));
+    if extent.is_empty() || extent.start < previous_end || extent.end > stored_bytes {
         return Err("has an invalid extent");
     }
     if member.version.0 == 0 || member.size_bytes > OBJECT_BYTES_MAX {
@@ -192,7 +196,7 @@ fn validate_member(
     if member.media_type.len() > MEDIA_TYPE_BYTES_MAX || member.media_type == PACK_MEDIA_TYPE {
         return Err("has an invalid media type");
     }
-    if !(1..=details_bytes_max(key)).contains(&member.details.len()) {
+    if !(1..=details_bytes_max(key) + EXTENT_KEY_BYTES).contains(&member.details.len()) {
         return Err("has invalid details");
     }
     Ok(())

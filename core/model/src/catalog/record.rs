@@ -12,7 +12,7 @@ use pacsvault_dicom::Attribute;
 
 use crate::{
     encoding::v1,
-    encryption::{Details, Encryption, PackState, Salt, content_bytes},
+    encryption::{Details, Encryption, PackState, Salt, content_bytes, stored_bytes},
     ids::{
         Digest, LayoutVersion, LogIndex, ObjectKey, ProfileName, ShardIndex, StripeIndex, Term,
         VersionNumber, VolumeId, WallMillis, WriteId,
@@ -22,6 +22,7 @@ use crate::{
         profile::Code,
         survival::{PlacedShard, common_durability, covers, max_tolerated_failures},
     },
+    limits::STRIPE_BYTES_MAX,
     origin::Origin,
     shard::{Label, ObjectLabel},
 };
@@ -32,9 +33,8 @@ pub(crate) const PACK_MEDIA_TYPE: &str = "application/vnd.pacsvault.pack";
 /// The size, checksum and shard placement of one stripe in a [`CommitRecord`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StripeRecord {
-    /// The size of the encrypted stripe in bytes. See [`crate::encryption::content_bytes`].
+    /// The size of the encrypted stripe in bytes.
     pub stripe_bytes: u64,
-    /// The salt used to derive the stripe's encryption key from the data key.
     pub salt: Salt,
     /// The Merkle root of all `k + m` shard digests.
     pub shard_root: Digest,
@@ -44,6 +44,31 @@ pub struct StripeRecord {
     /// A bitmask in which bit `i` is set if shard `i` is durable on `placement[i]`. Repair rebuilds
     /// the other shards.
     pub persisted: u32,
+}
+
+/// Consecutive frames in one stripe, which are encrypted with one key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Section {
+    pub stripe: StripeIndex,
+    /// The salt of that stripe.
+    pub salt: Salt,
+    /// The range of the frames in the stripe.
+    pub stored: Range<u64>,
+    /// The range of their plaintext in the extent or in the excerpts.
+    pub plaintext: Range<u64>,
+    /// Whether that plaintext ends with this section.
+    pub is_last: bool,
+}
+
+impl Section {
+    pub fn stored_bytes(&self) -> u64 {
+        self.stored.end - self.stored.start
+    }
+
+    /// Returns the salt that a copy of the section must keep. Only a first section does not need one.
+    pub fn required_salt(&self) -> Option<Salt> {
+        (self.plaintext.start > 0).then_some(self.salt)
+    }
 }
 
 /// A request to commit a write whose shards have been stored, making it visible as a version of an
@@ -88,38 +113,87 @@ impl CommitRecord {
         &self.stripes[..self.stripes.len().saturating_sub(usize::from(has_manifest))]
     }
 
-    /// Returns the range of plaintext bytes in each content stripe, in order. For a member, these
-    /// are ranges of the pack's plaintext.
-    pub fn content_ranges(&self) -> impl Iterator<Item = Range<u64>> {
-        self.content_stripes().iter().scan(0_u64, |end, stripe| {
-            let start = *end;
-            *end = start.saturating_add(content_bytes(stripe.stripe_bytes));
-            Some(start..*end)
+    /// Returns the sections of the extent, in order. All but the last one extend to the end of their
+    /// stripes, and all but the first one start a stripe.
+    pub fn extent_sections(&self) -> Vec<Section> {
+        let extent = self.encryption.extent;
+        let mut sections = Vec::new();
+        let mut start = extent.offset;
+        let mut position = 0;
+        for (stripe, record) in (0..).map(StripeIndex).zip(self.content_stripes()) {
+            let remaining = extent.length - position;
+            if remaining == 0 {
+                break;
+            }
+            if start >= record.stripe_bytes {
+                start -= record.stripe_bytes;
+                continue;
+            }
+            let available = (record.stripe_bytes - start).min(STRIPE_BYTES_MAX);
+            let is_last = remaining < available && stored_bytes(remaining) <= available;
+            let (length, stored_length) = if is_last {
+                (remaining, stored_bytes(remaining))
+            } else {
+                (content_bytes(available), available)
+            };
+            sections.push(Section {
+                stripe,
+                salt: record.salt,
+                stored: start..start + stored_length,
+                plaintext: position..position + length,
+                is_last,
+            });
+            start = 0;
+            position += length;
+        }
+        sections
+    }
+
+    /// Returns the section with the excerpts, if there is one. It is the last content stripe of a
+    /// pack, and whatever follows the extent in any other write.
+    pub fn excerpt_section(&self) -> Option<Section> {
+        let (stripe, record) = (0..).map(StripeIndex).zip(self.content_stripes()).last()?;
+        let has_manifest = self.content_stripes().len() < self.stripes.len();
+        let extent_end = self.extent_sections().pop();
+        let start = extent_end
+            .filter(|last| last.stripe == stripe && !has_manifest)
+            .map_or(0, |last| last.stored.end);
+        let length = content_bytes(record.stripe_bytes - start);
+        (length > 0).then_some(Section {
+            stripe,
+            salt: record.salt,
+            stored: start..record.stripe_bytes,
+            plaintext: 0..length,
+            is_last: true,
         })
     }
 
     /// Returns the stripes that this record depends on. For a member, these are the stripes that
     /// contain its extent and the manifest stripe. For any other record, they are all stripes.
     pub fn required_stripes(&self) -> impl Iterator<Item = (StripeIndex, &StripeRecord)> {
-        let mut ranges = self.content_ranges();
+        let sections = self.extent_sections();
         let stripes = (0..).map(StripeIndex).zip(&self.stripes);
-        let extent = self.encryption.extent.range();
-        stripes.filter(move |_| {
+        stripes.filter(move |(index, _)| {
             self.encryption.pack_state != PackState::Member
-                || ranges
-                    .next()
-                    .is_none_or(|range| range.start < extent.end && extent.start < range.end)
+                || index.0 as usize + 1 == self.stripes.len()
+                || sections
+                    .binary_search_by_key(index, |section| section.stripe)
+                    .is_ok()
         })
     }
 
-    /// Returns the size of the write's plaintext. For a member, the write is its pack.
+    /// Returns the most plaintext that the content stripes can hold. It is the size of a pack.
     pub fn plaintext_bytes(&self) -> u64 {
-        self.content_ranges().last().map_or(0, |last| last.end)
+        let stripes = self.content_stripes().iter();
+        stripes.fold(0, |sum, stripe| {
+            content_bytes(stripe.stripe_bytes).saturating_add(sum)
+        })
     }
 
     /// Returns whether the content stripes contain the extent.
     pub fn has_consistent_size(&self) -> bool {
-        self.encryption.extent.range().end <= self.plaintext_bytes()
+        let last = self.extent_sections().pop();
+        last.map_or(0, |last| last.plaintext.end) == self.encryption.extent.length
     }
 }
 

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     documents::CORRECTION,
-    encryption::{content_bytes, generation},
+    encryption::{TAG_BYTES, content_bytes, generation},
     ids::ObjectKey,
     layout::{Layout, Profile},
     limits::{
@@ -144,13 +144,12 @@ pub fn check_shared_attributes(
     Ok(())
 }
 
-/// Checks that all stripes but the last have the same size and that the last is not longer, so that
-/// a reader can find the stripe of an offset by division. The manifest stripe of a pack is exempt.
+/// Checks that the stripes are within their limits, and fit the declared size and the extent.
 fn check_sizes(commit: &CommitRecord) -> Result<(), String> {
     let stripes = commit.content_stripes();
-    let (Some(first), Some(last)) = (stripes.first(), stripes.last()) else {
+    if stripes.is_empty() {
         return Err("the object has no stripes".to_owned());
-    };
+    }
     if commit.stripes.len() > STRIPES_MAX as usize {
         return Err(format!(
             "the object has {} stripes, which exceeds the limit of {STRIPES_MAX}",
@@ -164,26 +163,16 @@ fn check_sizes(commit: &CommitRecord) -> Result<(), String> {
             "the manifest must be 1 to {MANIFEST_BYTES_MAX} bytes long"
         ));
     }
-    let full_stripes = &stripes[..stripes.len() - 1];
-    if full_stripes
-        .iter()
-        .any(|stripe| stripe.stripe_bytes != first.stripe_bytes)
-        || last.stripe_bytes > first.stripe_bytes
-    {
-        return Err(
-            "only the last stripe may differ in size, and it must not be longer than the others"
-                .to_owned(),
-        );
-    }
-    if first.stripe_bytes > STRIPE_BYTES_MAX {
-        return Err(format!(
-            "the stripe size of {} bytes exceeds the limit of {STRIPE_BYTES_MAX} bytes",
-            first.stripe_bytes
-        ));
-    }
-    if last.stripe_bytes == 0 || (content_bytes(last.stripe_bytes) == 0 && commit.stripes.len() > 1)
-    {
-        return Err("the last stripe is empty".to_owned());
+    for (index, stripe) in stripes.iter().enumerate() {
+        let bytes = stripe.stripe_bytes;
+        if bytes > STRIPE_BYTES_MAX {
+            return Err(format!(
+                "the stripe size of {bytes} bytes exceeds the limit of {STRIPE_BYTES_MAX} bytes"
+            ));
+        }
+        if bytes == 0 || (content_bytes(bytes) == 0 && commit.stripes.len() > 1) {
+            return Err(format!("stripe {index} is empty"));
+        }
     }
     let sum = commit.plaintext_bytes();
     // Quotas count the declared size, so the stripes may exceed it only by the block headers and
@@ -193,10 +182,8 @@ fn check_sizes(commit: &CommitRecord) -> Result<(), String> {
         false
     } else if is_pack(commit) {
         sum == size_bytes
-    } else if is_loose(commit) {
-        sum <= size_bytes + size_bytes / 4096 + 4
     } else {
-        sum <= 2 * size_bytes
+        sum <= 2 * size_bytes + TAG_BYTES
     };
     if is_plausible && commit.has_consistent_size() {
         Ok(())

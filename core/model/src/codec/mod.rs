@@ -99,12 +99,13 @@ impl Coder {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::StripeTooLong`] if `stripe` exceeds [`STRIPE_BYTES_MAX`].
+    /// Returns [`Error::StripeTooLong`] if its shards would be longer than those of a stripe of
+    /// [`STRIPE_BYTES_MAX`].
     pub fn encode(&self, stripe: Bytes) -> Result<Vec<Bytes>, Error> {
         let code = self.code;
         let too_long = || Error::StripeTooLong { have: stripe.len() };
         let stripe_bytes = u64::try_from(stripe.len()).map_err(|_| too_long())?;
-        if stripe_bytes > STRIPE_BYTES_MAX {
+        if code.shard_bytes(stripe_bytes) > code.shard_bytes(STRIPE_BYTES_MAX) {
             return Err(too_long());
         }
         let width = usize::try_from(code.shard_bytes(stripe_bytes)).map_err(|_| too_long())?;

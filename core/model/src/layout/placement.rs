@@ -43,7 +43,8 @@ use super::{
 };
 use crate::{
     ids::{
-        LayoutVersion, NodeId, ProfileName, ShardIndex, SiteName, StripeIndex, VolumeId, WriteId,
+        Digest, LayoutVersion, NodeId, ObjectKey, ObjectScope, ProfileName, ShardIndex, SiteName,
+        StripeIndex, VolumeId, WriteId,
     },
     layout::{DurabilityTarget, profile::Code},
 };
@@ -151,6 +152,13 @@ fn durability_text(durability: &[Failures]) -> String {
     } else {
         super::plan::survival_text(durability)
     }
+}
+
+/// Returns the value that takes the place of the write ID for all loose instances in the study of
+/// `key`, so that they are placed on the same volumes.
+pub fn study_seed(key: &ObjectKey) -> WriteId {
+    let digest = Digest::of(ObjectScope::containing(key).to_string().as_bytes());
+    WriteId(std::array::from_fn(|index| digest.0[index]))
 }
 
 /// Returns one volume for each shard of a stripe, in shard order. This builds a new [`Placer`], so

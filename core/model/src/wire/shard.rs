@@ -12,7 +12,8 @@ use crate::{
     catalog::Error,
     encryption::Encryption,
     ids::{Digest, ShardIndex, StripeIndex, VolumeId, WriteId},
-    limits::LABEL_BYTES_MAX,
+    join::{Destination, JoinShards, ShardPiece},
+    limits::{LABEL_BYTES_MAX, STRIPE_BYTES_MAX},
     shard::{DurableShard, Label, ObjectLabel, ShardHeader, ShardId},
 };
 
@@ -39,6 +40,93 @@ impl TryFrom<v1::ShardName> for ShardId {
     type Error = InvalidField;
     fn try_from(message: v1::ShardName) -> Parsed<Self> {
         parse_shard_id(&message.write_id, message.stripe, message.shard)
+    }
+}
+
+impl From<&JoinShards> for v1::JoinShardsRequest {
+    fn from(join: &JoinShards) -> Self {
+        let piece_message = |piece: &ShardPiece| v1::ShardPiece {
+            id: Some((&piece.id).into()),
+            volume: copy_bytes(&piece.volume.0),
+            shard_root: copy_bytes(&piece.root.0),
+            offset_bytes: piece.columns.start,
+            len_bytes: piece.columns.end - piece.columns.start,
+        };
+        let destination_message = |destination: &Destination| v1::JoinDestination {
+            id: Some((&destination.id).into()),
+            code: Some(destination.code.into()),
+            stripe_bytes: destination.stripe_bytes,
+            digests: Vec::from_iter(
+                destination
+                    .digests
+                    .iter()
+                    .map(|digest| copy_bytes(&digest.0)),
+            ),
+            label: destination.label.clone(),
+        };
+        Self {
+            volume: copy_bytes(&join.volume.0),
+            pieces: join.pieces.iter().map(piece_message).collect(),
+            destination: join.destination.as_ref().map(destination_message),
+        }
+    }
+}
+
+impl TryFrom<v1::JoinShardsRequest> for JoinShards {
+    type Error = InvalidField;
+    fn try_from(message: v1::JoinShardsRequest) -> Parsed<Self> {
+        let mut pieces = Vec::with_capacity(message.pieces.len());
+        let mut total_bytes = 0;
+        for piece in message.pieces {
+            total_bytes = piece.len_bytes.saturating_add(total_bytes);
+            if total_bytes.max(piece.offset_bytes) > STRIPE_BYTES_MAX {
+                return Err(InvalidField::new("pieces", "exceed the size of a shard"));
+            }
+            pieces.push(ShardPiece {
+                id: parse("pieces.id", piece.id)?,
+                volume: VolumeId(parse_fixed("pieces.volume", &piece.volume)?),
+                root: Digest(parse_fixed("pieces.shard_root", &piece.shard_root)?),
+                columns: piece.offset_bytes..piece.offset_bytes + piece.len_bytes,
+            });
+        }
+        Ok(Self {
+            volume: VolumeId(parse_fixed("volume", &message.volume)?),
+            pieces,
+            destination: message.destination.map(TryInto::try_into).transpose()?,
+        })
+    }
+}
+
+impl TryFrom<v1::JoinDestination> for Destination {
+    type Error = InvalidField;
+    fn try_from(message: v1::JoinDestination) -> Parsed<Self> {
+        let parse_digest = |digest: &Bytes| parse_fixed("digests", digest).map(Digest);
+        Ok(Self {
+            id: parse("id", message.id)?,
+            code: parse("code", message.code)?,
+            stripe_bytes: message.stripe_bytes,
+            digests: message
+                .digests
+                .iter()
+                .map(parse_digest)
+                .collect::<Parsed<_>>()?,
+            label: message.label,
+        })
+    }
+}
+
+impl From<&Digest> for v1::JoinShardsResponse {
+    fn from(digest: &Digest) -> Self {
+        Self {
+            digest: copy_bytes(&digest.0),
+        }
+    }
+}
+
+impl TryFrom<v1::JoinShardsResponse> for Digest {
+    type Error = InvalidField;
+    fn try_from(message: v1::JoinShardsResponse) -> Parsed<Self> {
+        parse_fixed("digest", &message.digest).map(Self)
     }
 }
 

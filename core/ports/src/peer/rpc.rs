@@ -24,7 +24,8 @@ use pacsvault_model::{
         FailureScenario, Task,
         report::{DrainPlan, Health, Heartbeat, RepairOutcome, StopDecision, StopRequest, WhatIf},
     },
-    ids::{LogIndex, NodeName, VolumeId, WallMillis},
+    ids::{Digest, LogIndex, NodeName, VolumeId, WallMillis},
+    join::JoinShards,
     layout::Layout,
     origin::Principal,
     shard::DurableShard,
@@ -90,6 +91,13 @@ declare_rpcs! {
             reply: v1::CheckShardResponse as Generated,
             roles: RoleRule::CHECK_SHARDS, permission: Permission::STORE, check: AnyTenant,
             effect: ReadOnly, policy: Local, actor: Never, lane: Bulk,
+        }
+        /// Concatenates ranges of shards, and returns the digest of the result.
+        JoinShards = "/pacsvault.internal.v1.Shards/JoinShards" {
+            request: Box<JoinShards> as Boxed<v1::JoinShardsRequest>,
+            reply: Digest as Converted<v1::JoinShardsResponse>,
+            roles: RoleRule::REPAIR, permission: Permission::OPERATE, check: Cluster,
+            effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,
         }
         /// Returns the cluster layout with at least the given freshness.
         GetLayout = "/pacsvault.internal.v1.Catalog/GetLayout" {

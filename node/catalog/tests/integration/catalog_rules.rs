@@ -601,7 +601,7 @@ fn inconsistent_commit_record_is_rejected() {
     type Mutation = (&'static str, fn(&mut CommitRecord));
     let mutations: Vec<Mutation> = vec![
         ("understated size", |commit| {
-            commit.stripes = vec![stripe(commit.size_bytes + 5, ALL)]
+            commit.stripes = vec![stripe(2 * commit.size_bytes + 17, ALL)]
         }),
         ("size", |commit| commit.size_bytes = 1 << 41),
         ("extent", |commit| {
@@ -617,12 +617,6 @@ fn inconsistent_commit_record_is_rejected() {
         }),
         ("unknown volume", |commit| {
             commit.stripes[0].placement[1] = VolumeId([200; 16])
-        }),
-        ("short first stripe", |commit| {
-            commit.stripes = vec![stripe(2, ALL), stripe(4, ALL)]
-        }),
-        ("short middle stripe", |commit| {
-            commit.stripes = vec![stripe(3, ALL), stripe(1, ALL), stripe(2, ALL)]
         }),
         ("empty last stripe", |commit| {
             commit.stripes = vec![stripe(6, ALL), stripe(0, ALL)]

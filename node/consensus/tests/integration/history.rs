@@ -230,11 +230,26 @@ async fn history_has_no_gap_after_a_crash() {
                     directory.crash(occurrence + 1);
                 }
             });
+            let mut last_note = None;
             while hits.load(Ordering::SeqCst) < occurrence {
+                let note = times.len().to_be_bytes().to_vec();
+                let history = cluster.replica(1).history().expect("a window");
+                if history
+                    .add_note(note.clone())
+                    .is_ok_and(|is_added| is_added)
+                {
+                    last_note = Some(note);
+                }
                 times.extend(change(&cluster).await);
             }
             drop(hook);
             cluster.crash(1, occurrence).await;
+            let mut notes = Vec::new();
+            let visited = cluster
+                .history(1)
+                .visit_notes(|note| notes.push(note.to_vec()));
+            visited.expect("the notes are readable");
+            assert!(last_note.is_none_or(|last| notes.contains(&last)), "{tag}");
             cluster
                 .start(1)
                 .await

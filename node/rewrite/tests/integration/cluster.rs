@@ -269,6 +269,14 @@ impl TestCluster {
                     .ok_or(missing)?;
                 Reply::GetShard(Box::new(shard.trimmed(get.offset_bytes, get.len_bytes)))
             }
+            // Packers then encode every stripe themselves. The simulator covers joining.
+            Request::JoinShards(_) => {
+                return Err(RequestError::new(
+                    Class::Reject,
+                    ErrorCode::Unsupported,
+                    "no joins",
+                ));
+            }
             Request::VerifyShards(verify) => {
                 let ShardData { header, data, .. } =
                     &self.state().shards[&(verify.volume, verify.shards[0])];

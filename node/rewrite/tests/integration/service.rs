@@ -265,8 +265,8 @@ async fn erasure_stops_a_running_task_before_it_writes() {
 
 #[test]
 fn packing_resumes_after_a_crash_at_every_write() {
-    // A pack of two stripes needs 12 shard writes and two proposals.
-    for completed_writes in 0..14 {
+    // A pack of three stripes needs 18 shard writes and two proposals.
+    for completed_writes in 0..20 {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build();
@@ -317,7 +317,7 @@ async fn invalid_pack_is_written_again_by_another_node() {
 #[tokio::test]
 async fn pending_pack_without_a_verifier_is_discarded() {
     let cluster = cluster_with_study().await;
-    cluster.state().writes_until_crash = Some(12);
+    cluster.state().writes_until_crash = Some(18);
     cluster.wait_for(|status| status.packs_to_verify == 1).await;
     cluster.start(&config(), &[]);
     cluster.env.sleep(config().retry_after_max + MINUTE).await;

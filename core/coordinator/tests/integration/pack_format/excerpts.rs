@@ -8,12 +8,6 @@ use proptest::{collection::vec, prelude::*};
 
 use crate::pack_format::support::{noise, read_excerpts, read_trailer};
 
-const MEMBERS_END: usize = 4_000;
-
-fn finish_pack(writer: ExcerptWriter) -> Vec<u8> {
-    [vec![0; MEMBERS_END], writer.finish(MEMBERS_END as u64)].concat()
-}
-
 fn piece(offset: u64, length: usize) -> Piece {
     let bytes = Bytes::from(vec![length.to_le_bytes()[0]; length]);
     Piece { offset, bytes }
@@ -29,7 +23,7 @@ fn similar_headers_are_compressed_together() {
     for extent_offset in 0..500 {
         assert!(writer.add(extent_offset, &header));
     }
-    let pack = finish_pack(writer);
+    let pack = writer.finish();
     assert!(pack.len() < 500 * 100, "{} bytes", pack.len());
     let trailer = read_trailer(&pack).expect("the trailer is valid");
     assert_eq!(trailer.groups().len(), 6);
@@ -43,7 +37,7 @@ fn invalid_excerpts_are_omitted() {
     assert!(!writer.add(6, &[piece(0, 10), piece(9, 1)]));
     assert!(!writer.add(7, &[piece(u64::MAX, 1)]));
     assert!(!writer.add(8, &[piece(0, EXCERPT_BYTES_MAX)]));
-    let excerpts = read_excerpts(&finish_pack(writer)).expect("the pack is valid");
+    let excerpts = read_excerpts(&writer.finish()).expect("the pack is valid");
     assert_eq!(excerpts.len(), 1);
 }
 
@@ -55,18 +49,18 @@ fn longest_trailer_is_within_the_tail_range() {
         .filter(|offset| writer.add(*offset, &pieces))
         .count();
     assert_eq!(added_count, 1_024);
-    let trailer = read_trailer(&finish_pack(writer)).expect("the trailer is valid");
+    let trailer = read_trailer(&writer.finish()).expect("the trailer is valid");
     assert_eq!(trailer.groups().len(), added_count);
 }
 
 #[test]
 fn future_version_is_reported() {
-    let mut pack = finish_pack(ExcerptWriter::default());
+    let mut pack = ExcerptWriter::default().finish();
     let position = pack.len() - 9;
-    pack[position] = 2;
+    pack[position] = 3;
     assert_eq!(
         read_trailer(&pack),
-        Err(Error::UnsupportedVersion { version: 2 })
+        Err(Error::UnsupportedVersion { version: 3 })
     );
 }
 
@@ -74,8 +68,8 @@ fn future_version_is_reported() {
 fn any_change_to_the_trailer_is_rejected() {
     let mut writer = ExcerptWriter::default();
     assert!(writer.add(0, &[piece(0, 100)]));
-    let pack = finish_pack(writer);
-    for position in pack.len() - 40..pack.len() {
+    let pack = writer.finish();
+    for position in pack.len() - 32..pack.len() {
         for bit in 0..8 {
             let mut modified = pack.clone();
             modified[position] ^= 1_u8 << bit;
@@ -90,7 +84,7 @@ fn any_change_to_the_trailer_is_rejected() {
 proptest! {
     #[test]
     fn excerpts_round_trip(
-        piece_lengths in vec(vec(prop_oneof![0..20_usize, 0..200_000_usize], 0..4), 0..8),
+        piece_lengths in vec(vec(prop_oneof![0..20_usize, 0..200_000_usize], 1..4), 0..8),
     ) {
         let mut writer = ExcerptWriter::default();
         let mut expected = Vec::new();
@@ -102,6 +96,6 @@ proptest! {
             prop_assert!(writer.add(extent_offset, &pieces));
             expected.push(MemberExcerpt { extent_offset, pieces });
         }
-        prop_assert_eq!(read_excerpts(&finish_pack(writer)), Ok(expected));
+        prop_assert_eq!(read_excerpts(&writer.finish()), Ok(expected));
     }
 }

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, fs, path::Path};
 
-use crate::pack_format::support::{read_excerpts, read_member, read_trailer, slice};
+use crate::pack_format::support::{read_excerpts, read_member, slice};
 
 struct Member {
     offset: u64,
@@ -33,27 +33,23 @@ fn members() -> Vec<Member> {
 
 #[test]
 fn golden_members_decode_to_the_original_files() {
-    let pack = golden_file("plaintext.bin");
+    let extents = golden_file("extents.bin");
     let mut first_methods = BTreeSet::new();
     let mut end = 0;
     for member in members() {
-        end = member.offset + member.length;
-        let extent = slice(&pack, member.offset..end);
+        let extent = slice(&extents, end..end + member.length);
+        end += member.length;
         let size_bytes = member.content.len();
         let read = read_member(extent, size_bytes, 0..size_bytes, 7).expect("the extent is valid");
         assert!(read.content == member.content, "offset {}", member.offset);
         first_methods.insert(extent[0]);
     }
     assert!(first_methods.is_superset(&BTreeSet::from([1, 2])));
-    assert_eq!(
-        read_trailer(&pack).map(|trailer| trailer.members_end()),
-        Ok(end)
-    );
 }
 
 #[test]
 fn golden_excerpts_are_parts_of_the_original_files() {
-    let excerpts = read_excerpts(&golden_file("plaintext.bin")).expect("the pack is valid");
+    let excerpts = read_excerpts(&golden_file("excerpts.bin")).expect("the pack is valid");
     let members = members();
     assert_eq!(excerpts.len(), members.len());
     for (excerpt, member) in excerpts.iter().zip(&members) {

@@ -130,8 +130,6 @@ proptest! {
         prop_assert!(read_member(extent, size_bytes, 0..size_bytes, BLOCK_BYTES).is_err());
     }
 
-    /// The verifier of a pack reads only whole members. A malicious packer must not be able to
-    /// write an extent that passes verification but returns other bytes for a range.
     #[test]
     fn ranges_of_modified_extent_agree_with_whole_read(
         position in prop_oneof![

@@ -396,6 +396,29 @@ impl TestCluster {
                 .expect("the path is complete");
                 Reply::VerifyShards(vec![ShardVerification::Valid(root)])
             }
+            Request::JoinShards(join) => {
+                let mut state = self.state();
+                let missing = || {
+                    RequestError::new(Class::NotFound, ErrorCode::ShardNotFound, "no such shard")
+                };
+                let mut sources = std::collections::BTreeMap::new();
+                for piece in join.sources() {
+                    let source = state.shards.get(&(piece.volume, piece.id));
+                    let source = source.filter(|(header, data)| piece.is_part_of(header, data));
+                    sources.insert(piece.id, source.ok_or_else(missing)?.1.clone());
+                }
+                let data = join.concatenate(&sources).expect("the pieces exist");
+                let digest = Digest::of(&data);
+                if let Some(destination) = &join.destination {
+                    let header = destination
+                        .header(&data, digest)
+                        .expect("the digest matches");
+                    state
+                        .shards
+                        .insert((join.volume, header.id), (header, data));
+                }
+                Reply::JoinShards(digest)
+            }
             Request::CheckShard(check) => {
                 self.handle_request(node, Request::GetShard(check.0))?;
                 Reply::CheckShard(Default::default())
