@@ -14,7 +14,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use pacsvault_catalog::repair;
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
-    catalog::command::DrainTarget,
+    catalog::{command::DrainTarget, open_pack::OpenPack},
     health::{
         FailureScenario, StripeGroup, StripeState, VolumeSpace,
         report::{DrainPlan, WhatIf},
@@ -122,6 +122,12 @@ impl Forecaster {
     /// unknown because this node is not the leader or was elected recently.
     pub async fn drain_plan_local(&self, target: DrainTarget) -> Result<DrainPlan, RequestError> {
         self.replica.wait(Freshness::Linearizable).await?;
+        // A draining volume is not empty while it has members that are not committed yet.
+        if let Some(layout) = self.replica.layout() {
+            let is_draining = |volume: &VolumeId| layout.is_draining(*volume);
+            let is_affected = |pack: &OpenPack| pack.opening.volumes().iter().any(is_draining);
+            self.replica.seal_packs(is_affected).await?;
+        }
         let (rate, reported_spaces) = self.rate_and_volume_space();
         let Some(spaces) = reported_spaces else {
             let message = "cannot get the free space of the volumes: the leader has changed or is \

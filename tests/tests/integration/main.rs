@@ -43,6 +43,7 @@ mod media;
 mod metrics;
 mod node_lifecycle;
 mod object_storage;
+mod open_packs;
 mod pack_maintenance;
 mod packing;
 mod point_in_time_recovery;
