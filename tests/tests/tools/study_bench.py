@@ -7,6 +7,7 @@ import argparse
 import contextlib
 import json
 import os
+import statistics
 import sys
 import tempfile
 import time
@@ -17,8 +18,9 @@ from injector.system import run
 from real_images import insert_ct_pixels
 from study_clients import AE_TITLE, ASSOCIATIONS, DESTINATION_PORTS, Clients, Study
 from study_clients import gateway, start_orthanc, store, store_in_parallel
-from study_report import LIMITED_MBIT_PER_S, OPERATIONS, TARGET_ROUND_TRIP_MS, Case, Results, format_tables, plot
-from study_trials import TRIALS
+from study_report import LIMITED_MBIT_PER_S, NEAR_ROUND_TRIP_MS, OPERATIONS, TARGET_ROUND_TRIP_MS
+from study_report import Case, Results, format_tables, plot
+from study_trials import TRIALS, cpu_seconds, noise_image
 from testbed import MANUAL_PACKING, SITE_CACHE, SITES, Testbed, UniformNetwork, peer_config
 
 EXAMPLES = """examples:
@@ -27,10 +29,12 @@ EXAMPLES = """examples:
   cargo xtask bench studies wado viewer move get store cache --latencies 0,5,20,50
 """
 RETRIEVALS = ["wado", "move", "get", "viewer"]
+STORES = ["store", "parallel", "small", "radiograph"]
 PARTS = OPERATIONS | {"cache": "Adds a site cache to wado and viewer"}
 # Only this site has a site cache, so the same studies stay uncached in the other two.
 CACHE_SITE = "c"
 WARM_UP_SLICES = 16
+RADIOGRAPHS = 5
 ADAPTATION_TIMEOUT_S = 45
 # The write path has adapted when it reaches this fraction of the rate of a newly started gateway.
 ADAPTED_FRACTION = 0.9
@@ -45,11 +49,6 @@ def sites_by_role(testbed):
     if site == CACHE_SITE:
         raise RuntimeError("the leader has moved to the site with the cache; run the benchmark on an idle machine")
     return {"leader": site, "other": "b" if site == "a" else "a"}
-
-
-def cpu_seconds(processes):
-    rows = [Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split() for process in processes]
-    return sum(int(fields[11]) + int(fields[12]) for fields in rows) / os.sysconf("SC_CLK_TCK")
 
 
 class Benchmark:
@@ -75,6 +74,10 @@ class Benchmark:
             "packed": Study(3, options.slices, templates, self.directory / "packed"),
         }
         self.store_paths = self.studies["unpacked"].paths[: options.store_slices]
+        self.small_image = self.directory / "small.dcm"
+        noise_image(templates[0], 8, 8).save_as(self.small_image)
+        self.radiograph = self.directory / "radiograph.dcm"
+        noise_image(templates[0], 2500, 2048).save_as(self.radiograph)
         os.sync()
 
     @contextlib.contextmanager
@@ -91,10 +94,11 @@ class Benchmark:
         parts = self.options.parts
         for part in filter(TRIALS.get, parts):
             # The targets of the other trials are absolute.
-            for build in self.builds if part == "traffic" else [""]:
+            for build in self.builds if part in ("traffic", "s3") else [""]:
                 with self.cluster(build) as testbed:
                     for variant, sample in TRIALS[part](testbed, self.store_paths):
-                        self.record(Case(TARGET_ROUND_TRIP_MS, part, "", variant, build), sample)
+                        round_trip_ms = NEAR_ROUND_TRIP_MS if part == "s3" else TARGET_ROUND_TRIP_MS
+                        self.record(Case(round_trip_ms, part, "", variant, build), sample)
         if set(parts) <= set(TRIALS):
             return
         self.testbeds = {build: self.cleanup.enter_context(self.cluster(build, "cache" in parts)) for build in self.builds}
@@ -103,9 +107,9 @@ class Benchmark:
         if "cache" in parts:
             self.fill_cache()
         for round_trip_ms in self.options.latencies:
-            is_target = round_trip_ms == TARGET_ROUND_TRIP_MS
+            is_target = round_trip_ms in (NEAR_ROUND_TRIP_MS, TARGET_ROUND_TRIP_MS)
             rounds = self.options.rounds if is_target else self.options.other_rounds
-            self.measure_rates([*RETRIEVALS, "store"], rounds, round_trip_ms)
+            self.measure_rates(RETRIEVALS + STORES, rounds, round_trip_ms)
         self.measure_rates(["open", "ingest"], self.options.rounds, TARGET_ROUND_TRIP_MS, LIMITED_MBIT_PER_S)
         if "adapt" in parts:
             self.measure_adaptation()
@@ -146,8 +150,10 @@ class Benchmark:
         """Returns the number of images, and the sample."""
         if operation == "store":
             return len(self.store_paths), {"images_per_s": store(server, self.store_paths)}
-        if operation == "ingest":
-            paths = self.store_paths[::2]
+        if operation == "radiograph":
+            return RADIOGRAPHS, {"images_per_s": statistics.median(store(server, [self.radiograph]) for _ in range(RADIOGRAPHS))}
+        if operation in ("ingest", "parallel", "small"):
+            paths = [self.small_image] * len(self.store_paths) if operation == "small" else self.store_paths[::2]
             return ASSOCIATIONS * len(paths), {"images_per_s": store_in_parallel(server, paths)}
         sample = getattr(self.clients, "wado" if operation == "open" else operation)(server, study)
         return len(study.paths), {"images_per_s": len(study.paths) / sample.pop("seconds"), **sample}
@@ -173,7 +179,7 @@ class Benchmark:
         time.sleep(case.round_trip_ms / 1000)
         for name, processes in groups.items():
             sample[name] = (cpu_seconds(processes) - cpu_before[name]) * 1000 / count
-        if case.site != "orthanc":
+        if case.site != "orthanc" and case.operation not in ("small", "radiograph"):
             sample["inter_site_ratio"] = (self.network.inter_site_bytes() - bytes_before) / (count * study.data_set_bytes)
         self.record(case, sample)
 
@@ -188,7 +194,7 @@ class Benchmark:
         """Yields the cases of one round, in which Orthanc and the builds alternate."""
         if not is_limited:
             yield Case(round_trip_ms, operation, "orthanc")
-        for state in [""] if operation in ("store", "ingest") else self.studies:
+        for state in [""] if operation in (*STORES, "ingest") else self.studies:
             for role in ["leader", "other"] if operation in ("store", "wado") else ["other"]:
                 yield from (Case(round_trip_ms, operation, role, state, build) for build in self.builds)
             if "cache" in self.options.parts and operation in ("wado", "viewer"):
@@ -240,8 +246,8 @@ def parse_options():
     )
     add = parser.add_argument
     add("parts", nargs="*", default=list(PARTS), help="what to measure (default: everything)")
-    add("--latencies", type=latencies, default="20", help="round-trip times in ms (default: %(default)s)")
-    add("--rounds", type=count, default=3, help=f"rounds at {TARGET_ROUND_TRIP_MS} ms (default: %(default)s)")
+    add("--latencies", type=latencies, default="2,20", help="round-trip times in ms (default: %(default)s)")
+    add("--rounds", type=count, default=3, help="rounds at the default latencies (default: %(default)s)")
     add("--other-rounds", type=count, default=1, help="rounds at the other latencies (default: %(default)s)")
     add("--slices", type=count, default=500, help="slices in each study (default: %(default)s)")
     add("--store-slices", type=count, default=100, help="how many of them a timed C-STORE sends (default: %(default)s)")

@@ -5,6 +5,8 @@ import statistics
 from typing import NamedTuple
 
 TARGET_ROUND_TRIP_MS = 20
+# Most hospitals' data centers are this close.
+NEAR_ROUND_TRIP_MS = 2
 LIMITED_MBIT_PER_S = 100
 OPERATIONS = {
     "wado": "WADO-RS study",
@@ -12,10 +14,14 @@ OPERATIONS = {
     "move": "C-MOVE",
     "get": "C-GET",
     "store": "C-STORE, one association",
+    "parallel": "C-STORE, eight associations",
+    "small": "C-STORE of 8 by 8 pixels, eight associations",
+    "radiograph": "C-STORE, one radiograph",
+    "s3": "S3 PutObject",
     "open": f"WADO-RS study at {LIMITED_MBIT_PER_S} Mbit/s",
     "ingest": f"C-STORE, eight associations at {LIMITED_MBIT_PER_S} Mbit/s",
     "adapt": "C-STORE after a latency change",
-    "traffic": "Traffic from arrival until packed",
+    "traffic": "From arrival until packed",
     "disk": "Disk usage at the acknowledgement",
     "packing": "Packing while small instances arrive",
     "link": "One large store over slow links",
@@ -38,19 +44,34 @@ COLUMNS = {
     "inter_site_ratio": "Inter-site bytes per byte",
 }
 MEASURES = COLUMNS | {
-    "disk_ratio": "Bytes per byte",
+    "disk_ratio": "Disk bytes per byte",
+    "raft_entries": "Raft entries per image",
+    "leader_ratio": "Relative to the leader's site",
     "link_share": "Share of the bandwidth",
     "latency_ratio": "Latency relative to normal",
     "adaptation_s": "Seconds to adapt",
 }
-# The operation, the measure, the comparison, the required value and the goal.
+# The operation, the measure, the comparison, the required value and the goal. The baseline is the last commit
+# without open packs.
+NEAR_TARGETS = [
+    ("store", "baseline_ratio", "≥", 1.4, None),
+    ("store", "orthanc_ratio", "≥", None, 1),
+    ("parallel", "baseline_ratio", "≥", 1.3, None),
+    ("parallel", "orthanc_ratio", "≥", None, 1),
+    ("small", "baseline_ratio", "≥", 1.6, 4),
+    ("radiograph", "baseline_ratio", "≥", 0.9, None),
+    ("s3", "baseline_ratio", "≥", 0.9, None),
+]
 TARGETS = [
-    ("traffic", "baseline_ratio", "≤", 0.65, 0.4),
+    ("traffic", "baseline_ratio", "≤", 0.5, 0.25),
+    ("traffic", "raft_entries", "≤", 0.2, 0.05),
+    ("traffic", "inter_site_ratio", "≤", 0.4, 0.3),
+    ("traffic", "disk_ratio", "≤", 0.5, None),
     ("disk", "disk_ratio", "≤", 0.7, 0.5),
-    ("open", "baseline_ratio", "≥", 1.8, 3),
-    ("ingest", "baseline_ratio", "≥", 1.8, 3),
-    ("store", "baseline_ratio", "≥", 0.85, 1.2),
-    ("wado", "baseline_ratio", "≥", 0.85, 1.2),
+    ("store", "baseline_ratio", "≥", 1.5, None),
+    ("store", "leader_ratio", "≥", 0.9, None),
+    ("store", "images_per_s", "≥", None, 42),
+    ("wado", "baseline_ratio", "≥", 0.9, None),
     ("packing", "images_per_s", "≥", 20, 50),
     ("link", "link_share", "≥", 0.7, 0.9),
     ("loss", "latency_ratio", "≤", 2, 1.2),
@@ -93,7 +114,7 @@ class Results:
     def ratio(self, case, **changes):
         """Divides the result of `case` by that of a related case. Returns None if the latter was not measured."""
         other = case._replace(**changes)
-        name = "inter_site_ratio" if case.operation == "traffic" else "images_per_s"
+        name = "cpu_ms" if case.operation == "traffic" else "images_per_s"
         return self.median(case, name) / self.median(other, name) if other in self.samples else None
 
     def cases(self):
@@ -105,19 +126,26 @@ class Results:
             samples = self.samples[case]
             medians = {name: self.median(case, name) for name in samples[0]}
             medians["orthanc_ratio"] = self.ratio(case, site="orthanc", variant="", build="")
+            medians["leader_ratio"] = self.ratio(case, site="leader")
             medians["baseline_ratio"] = self.ratio(case, build="baseline")
             rows.append({**case._asdict(), **medians, "samples": samples})
         return rows
 
     def targets(self):
         rows = [row for row in self.rows() if has_targets(row)]
-        return [target(row, *limits) for operation, *limits in TARGETS for row in rows if row["operation"] == operation]
+        return [
+            target(row, *limits)
+            for round_trip_ms, targets in [(NEAR_ROUND_TRIP_MS, NEAR_TARGETS), (TARGET_ROUND_TRIP_MS, TARGETS)]
+            for operation, *limits in targets
+            for row in rows
+            if (row["round_trip_ms"], row["operation"]) == (round_trip_ms, operation)
+        ]
 
 
 def has_targets(row):
-    if row["build"] or row["round_trip_ms"] != TARGET_ROUND_TRIP_MS:
+    if row["build"] or (row["operation"], row["site"]) == ("store", "leader"):
         return False
-    return row["site"] in ("", "leader", "other") and (row["operation"], row["variant"]) != ("open", "packed")
+    return row["site"] in ("", "leader", "other")
 
 
 def check(value, comparison, limit):
@@ -133,7 +161,8 @@ def check(value, comparison, limit):
 
 def target(row, measure, comparison, required, goal):
     value = row[measure]
-    labels = [OPERATIONS[row["operation"]], describe(row["site"], row["variant"]), MEASURES[measure]]
+    case = describe(row["site"], row["variant"])
+    labels = [OPERATIONS[row["operation"]], f"{row['round_trip_ms']} ms", case, MEASURES[measure]]
     return {"labels": labels, "value": value, "required": check(value, comparison, required), "goal": check(value, comparison, goal)}
 
 
@@ -161,7 +190,7 @@ def format_tables(report):
         labels = [OPERATIONS[row["operation"]], f"{row['round_trip_ms']} ms", describe(row["site"], row["variant"], row["build"])]
         if any(map(row.get, COLUMNS)):
             results.append(labels + [format_number(row.get(name)) for name in COLUMNS])
-    targets = [[f"Operation at {TARGET_ROUND_TRIP_MS} ms", "Case", "Measure", "Result", "Required", "Goal"]]
+    targets = [["Operation", "Round trip", "Case", "Measure", "Result", "Required", "Goal"]]
     for row in report["targets"]:
         limits = [format_limit(row["required"]), format_limit(row["goal"])]
         targets.append([*row["labels"], format_number(row["value"]), *limits])

@@ -11,18 +11,21 @@ import statistics
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import boto3
 import pydicom
 from injector.system import TIMEOUT_S, wait_until
 from study_clients import ASSOCIATIONS, gateway, store, store_in_parallel, time_stores
-from study_report import TARGET_ROUND_TRIP_MS
+from study_report import NEAR_ROUND_TRIP_MS, TARGET_ROUND_TRIP_MS
 from testbed import metric
 
 SMALL_INSTANCES_PER_S = 10
 # The time in which the cluster can notice the small instances before packing starts.
 LOAD_WARM_UP_S = 10
 PACKING_WINDOW_S = 60
+# The time in which garbage collection frees the originals of a pack.
+COLLECTION_S = 8
 SLOW_MBIT_PER_S = 10
 LOSS_PERCENT = 20
 SETTLING_S = 30
@@ -31,6 +34,11 @@ LATENCY_WINDOW_S = 15
 
 def size_of(paths):
     return sum(path.stat().st_size for path in paths)
+
+
+def cpu_seconds(processes):
+    rows = [Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split() for process in processes]
+    return sum(int(fields[11]) + int(fields[12]) for fields in rows) / os.sysconf("SC_CLK_TCK")
 
 
 def disk_bytes(testbed, site=None):
@@ -53,25 +61,62 @@ def pack_backlog(testbed, count, timeout_s):
 
 
 def measure_traffic(testbed, paths):
+    """Measures the total cost of several studies, until they are packed and their originals can be freed."""
     count = ASSOCIATIONS * len(paths)
-    before = testbed.network.inter_site_bytes()
-    store_in_parallel(gateway(testbed, "b"), paths)
-    assert pack_backlog(testbed, count, TIMEOUT_S) == count, "packing has not finished"
-    yield "", {"inter_site_ratio": (testbed.network.inter_site_bytes() - before) / (ASSOCIATIONS * size_of(paths))}
+    total_bytes = ASSOCIATIONS * size_of(paths)
+    leader = testbed.leader()
+    server = gateway(testbed, "b" if leader.site == "a" else "a")
+    processes = [host.process for host in testbed.select()]
+    bytes_before = testbed.network.inter_site_bytes()
+    cpu_before = cpu_seconds(processes)
+    index_before = metric([leader], "pacsvault_raft_applied_index")
+    store_in_parallel(server, paths)
+    entries = metric([leader], "pacsvault_raft_applied_index") - index_before
+    testbed.cli("storage pack run")
+    assert testbed.report("storage pack status")["packed_instances"] == count, "packing has not finished"
+    time.sleep(COLLECTION_S)
+    sample = {
+        "cpu_ms": 1000 * (cpu_seconds(processes) - cpu_before) / count,
+        "inter_site_ratio": (testbed.network.inter_site_bytes() - bytes_before) / total_bytes,
+        "raft_entries": entries / count,
+        "disk_ratio": disk_bytes(testbed) / total_bytes,
+    }
+    yield "", sample
+
+
+def create_bucket(testbed, site):
+    """Creates the bucket `images`, and returns an S3 client of the gateway in `site`."""
+    testbed.cli(f"access grant gateway/gateway-{site} curator --unattended")
+    [key] = testbed.cli("access key create bench")
+    credentials = {f"aws_{name}": key[name] for name in ("access_key_id", "secret_access_key")}
+    endpoint = "http://" + testbed.gateway(site).config()["s3"]["listen"]
+    s3 = boto3.client("s3", "us-east-1", endpoint_url=endpoint, config=boto3.session.Config(proxies={}), **credentials)
+    s3.create_bucket(Bucket="images")
+    return s3
+
+
+def put_objects(s3, paths):
+    """Returns the objects per second."""
+    started_at = time.monotonic()
+    for path in paths:
+        s3.put_object(Bucket="images", Key=path.stem, Body=path.read_bytes())
+    return len(paths) / (time.monotonic() - started_at)
+
+
+def measure_puts(testbed, paths):
+    with testbed.gateways_stopped():
+        testbed.network.set_round_trip(NEAR_ROUND_TRIP_MS)
+    s3 = create_bucket(testbed, "b" if testbed.leader().site == "a" else "a")
+    for index in range(3):
+        yield "", {"images_per_s": put_objects(s3, paths[index::3])}
 
 
 def measure_disk(testbed, paths):
-    testbed.cli("access grant gateway/gateway-a curator --unattended")
-    [key] = testbed.cli("access key create bench")
-    credentials = {f"aws_{name}": key[name] for name in ("access_key_id", "secret_access_key")}
-    endpoint = "http://" + testbed.gateway("a").config()["s3"]["listen"]
-    s3 = boto3.client("s3", "us-east-1", endpoint_url=endpoint, config=boto3.session.Config(proxies={}), **credentials)
+    s3 = create_bucket(testbed, "a")
     store(gateway(testbed, "a"), paths)
     dicom_bytes = disk_bytes(testbed)
     yield "C-STORE", {"disk_ratio": dicom_bytes / size_of(paths)}
-    s3.create_bucket(Bucket="images")
-    for path in paths:
-        s3.put_object(Bucket="images", Key=path.stem, Body=path.read_bytes())
+    put_objects(s3, paths)
     yield "S3", {"disk_ratio": (disk_bytes(testbed) - dicom_bytes) / size_of(paths)}
 
 
@@ -162,6 +207,7 @@ def measure_loss(testbed, paths, leader="a1"):
 
 TRIALS = {
     "traffic": measure_traffic,
+    "s3": measure_puts,
     "disk": measure_disk,
     "packing": measure_packing,
     "link": measure_link,
