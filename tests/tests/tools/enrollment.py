@@ -313,7 +313,8 @@ def disks_come_and_go_without_a_restart():
     run(add, "--replace", "pacsvault-node")
     run(f"{add} --replace", program="pacsvault-node")
     wait_until("the replacement", lambda: volumes("b1").get("second") not in (old, None))
-    wait_until("a shard on the replacement", lambda: store() and has_shards("b1", "second"))
+    # All instances of one study are placed on the same volumes.
+    wait_until("a shard on the replacement", lambda: store(generate_uid(None)) and has_shards("b1", "second"))
 
 
 def has_shards(name, disk):
