@@ -26,7 +26,7 @@ pub struct JoinShards {
     pub volume: VolumeId,
     /// The ranges, in order. Their total length is at most [`crate::limits::STRIPE_BYTES_MAX`].
     pub pieces: Vec<ShardPiece>,
-    /// Without a destination, only the digest of the result is computed.
+    /// Without a destination, the result is not stored.
     pub destination: Option<Destination>,
 }
 
@@ -39,6 +39,16 @@ pub struct ShardPiece {
     /// The Merkle root of the shard's stripe.
     pub root: Digest,
     pub columns: Range<u64>,
+    /// The number of bytes at the end of the shard to return. A loose write ends with its excerpt.
+    pub suffix_bytes: u64,
+}
+
+/// The response to [`JoinShards`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct JoinedShard {
+    pub digest: Digest,
+    /// The concatenated suffixes of the pieces' shards.
+    pub suffixes: Bytes,
 }
 
 /// The shard as which the result is stored.
@@ -52,22 +62,66 @@ pub struct Destination {
     pub label: Bytes,
 }
 
-impl JoinShards {
-    /// Returns one piece for each shard that must be read.
-    pub fn sources(&self) -> impl Iterator<Item = &ShardPiece> {
-        BTreeMap::from_iter(self.pieces.iter().map(|piece| (piece.id, piece))).into_values()
+/// The result of a [`JoinShards`] request, while its sources arrive in any order.
+pub struct Concatenation {
+    /// The pieces of each missing source, with their offsets in `data` and in `suffixes`.
+    missing: BTreeMap<ShardId, Vec<(ShardPiece, u64, u64)>>,
+    data: Vec<u8>,
+    suffixes: Vec<u8>,
+}
+
+impl Concatenation {
+    pub fn new(join: &JoinShards) -> Self {
+        let mut missing = BTreeMap::<_, Vec<_>>::new();
+        let mut data_bytes = 0;
+        let mut suffix_bytes = 0;
+        for piece in &join.pieces {
+            let uses = missing.entry(piece.id).or_default();
+            uses.push((piece.clone(), data_bytes, suffix_bytes));
+            data_bytes += piece.columns.end - piece.columns.start;
+            suffix_bytes += piece.suffix_bytes;
+        }
+        Self {
+            missing,
+            data: vec![0; to_usize(data_bytes)],
+            suffixes: vec![0; to_usize(suffix_bytes)],
+        }
     }
 
-    /// Concatenates the pieces. Returns `None` if `shards` does not contain all of them.
-    pub fn concatenate(&self, shards: &BTreeMap<ShardId, Bytes>) -> Option<Bytes> {
-        let mut parts = Vec::with_capacity(self.pieces.len());
-        for ShardPiece { id, columns, .. } in &self.pieces {
-            let start = usize::try_from(columns.start).ok()?;
-            let end = usize::try_from(columns.end).ok()?;
-            parts.push(shards.get(id)?.get(start..end)?);
-        }
-        Some(parts.concat().into())
+    /// Returns one piece for each shard that must be read.
+    pub fn sources(&self) -> Vec<ShardPiece> {
+        Vec::from_iter(self.missing.values().map(|uses| uses[0].0.clone()))
     }
+
+    /// Copies the pieces of the shard `id`. Returns `None` if `shard` is too short for them.
+    #[must_use]
+    pub fn add(&mut self, id: ShardId, shard: &[u8]) -> Option<()> {
+        for (piece, data_offset, suffix_offset) in self.missing.remove(&id)? {
+            let part = shard.get(to_usize(piece.columns.start)..to_usize(piece.columns.end))?;
+            self.data[to_usize(data_offset)..][..part.len()].copy_from_slice(part);
+            let suffix = &shard[shard.len().checked_sub(to_usize(piece.suffix_bytes))?..];
+            self.suffixes[to_usize(suffix_offset)..][..suffix.len()].copy_from_slice(suffix);
+        }
+        Some(())
+    }
+
+    /// Returns the response and the joined shard.
+    ///
+    /// # Panics
+    ///
+    /// Panics unless every source has been added.
+    pub fn finish(self) -> (JoinedShard, Bytes) {
+        assert!(self.missing.is_empty(), "a source is missing");
+        let joined = JoinedShard {
+            digest: Digest::of(&self.data),
+            suffixes: self.suffixes.into(),
+        };
+        (joined, self.data.into())
+    }
+}
+
+fn to_usize(bytes: u64) -> usize {
+    usize::try_from(bytes).expect("a request is limited to the size of a stripe")
 }
 
 impl ShardPiece {
@@ -85,11 +139,16 @@ impl ShardPiece {
 }
 
 impl Destination {
+    /// Returns the expected digest of the joined shard.
+    pub fn digest(&self) -> Option<Digest> {
+        self.digests.get(usize::from(self.id.shard.0)).copied()
+    }
+
     /// Returns the header of the joined shard `data`, or `None` if its `digest` or its length is not
     /// the expected one.
     pub fn header(&self, data: &[u8], digest: Digest) -> Option<ShardHeader> {
         let is_expected = self.digests.len() == self.code.total()
-            && self.digests.get(usize::from(self.id.shard.0)) == Some(&digest)
+            && self.digest() == Some(digest)
             && self.code.shard_bytes(self.stripe_bytes) == data.len() as u64;
         is_expected.then(|| {
             let proofs = Proofs::new(self.digests.clone());

@@ -3,13 +3,13 @@
 //! A source that is on another volume is first copied to the joining volume, so that the second
 //! request and the verifier find it there. Garbage collection treats it like any other stale copy.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_model::{
     ids::{Digest, VolumeId},
-    join::{JoinShards, ShardPiece},
+    join::{Concatenation, JoinShards, JoinedShard, ShardPiece},
     limits::STRIPE_BYTES_MAX,
     shard::{ShardHeader, ShardId},
 };
@@ -17,51 +17,72 @@ use pacsvault_ports::{
     env::blocking,
     peer::{Class, ErrorCode, GetShard, PeerExt, PutShard, RequestError},
 };
+use parking_lot::Mutex;
 
 use crate::node::Node;
 
 /// The number of sources that are read concurrently. Their copies then share syncs.
 const CONCURRENT_READS_MAX: usize = 32;
-/// The most bytes of sources that one request holds in memory.
-const SOURCE_BYTES_MAX: usize = 256 << 20;
+/// A typical cluster runs this many packers and verifiers. A shard usually has at most 4 MiB.
+const RECENT_JOINS_MAX: usize = 6;
 const COPY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns the digest of the joined shard, which is durable if the request has a destination.
-pub(crate) async fn join_shards(node: &Node, join: JoinShards) -> Result<Digest, RequestError> {
-    let mut reads = Vec::new();
-    for piece in join.sources() {
-        reads.push(read_source(node, join.volume, piece.clone()));
+/// The latest concatenations that have not been stored, by digest. A packer stores one with its next
+/// request. Only that request uses them, so a verifier gets an independent result.
+#[derive(Default)]
+pub(crate) struct RecentJoins(Mutex<VecDeque<(Digest, Bytes)>>);
+
+impl RecentJoins {
+    fn insert(&self, digest: Digest, data: Bytes) {
+        let mut joins = self.0.lock();
+        joins.truncate(RECENT_JOINS_MAX - 1);
+        joins.push_front((digest, data));
     }
-    let mut reads = stream::iter(reads).buffer_unordered(CONCURRENT_READS_MAX);
-    let mut sources = BTreeMap::new();
-    let mut source_bytes = 0;
-    while let Some((id, data)) = reads.try_next().await? {
-        source_bytes += data.len();
-        if source_bytes > SOURCE_BYTES_MAX {
-            return Err(invalid_request("the sources are too large"));
-        }
-        sources.insert(id, data);
+
+    fn take(&self, digest: Digest) -> Option<(Digest, Bytes)> {
+        let mut joins = self.0.lock();
+        let position = joins.iter().position(|join| join.0 == digest)?;
+        joins.remove(position)
     }
-    let volume = join.volume;
-    let concatenate = move || {
-        let data = join.concatenate(&sources)?;
-        let digest = Digest::of(&data);
-        let header = match &join.destination {
-            Some(destination) => Some(destination.header(&data, digest)?),
-            None => None,
-        };
-        Some((digest, header, data))
+}
+
+/// Joins the pieces. The result is durable if the request has a destination.
+pub(crate) async fn join_shards(
+    node: &Node,
+    join: JoinShards,
+) -> Result<JoinedShard, RequestError> {
+    let Some(destination) = &join.destination else {
+        let (joined, data) = concatenate(node, &join).await?;
+        node.recent_joins.insert(joined.digest, data);
+        return Ok(joined);
     };
-    let (digest, header, data) = blocking(node.shards.env.as_ref(), concatenate)
-        .await
-        .ok_or_else(RequestError::shutting_down)?
-        .ok_or_else(|| {
-            invalid_request("the pieces do not match their shards or the destination")
-        })?;
-    if let Some(header) = header {
-        write(node, volume, header, data).await?;
+    let expected = destination.digest();
+    let (digest, data) = match expected.and_then(|digest| node.recent_joins.take(digest)) {
+        Some(recent) => recent,
+        None => {
+            let (joined, data) = concatenate(node, &join).await?;
+            (joined.digest, data)
+        }
+    };
+    let header = destination
+        .header(&data, digest)
+        .ok_or_else(|| invalid_request("the pieces do not match the destination"))?;
+    write(node, join.volume, header, data).await?;
+    let suffixes = Bytes::new();
+    Ok(JoinedShard { digest, suffixes })
+}
+
+async fn concatenate(node: &Node, join: &JoinShards) -> Result<(JoinedShard, Bytes), RequestError> {
+    let mut result = Concatenation::new(join);
+    let mut reads = stream::iter(result.sources())
+        .map(|piece| read_source(node, join.volume, piece))
+        .buffer_unordered(CONCURRENT_READS_MAX);
+    while let Some((id, data)) = reads.try_next().await? {
+        let added = result.add(id, &data);
+        added.ok_or_else(|| invalid_request("the pieces do not match their shards"))?;
     }
-    Ok(digest)
+    let finished = blocking(node.shards.env.as_ref(), move || result.finish());
+    finished.await.ok_or_else(RequestError::shutting_down)
 }
 
 /// Returns the verified shard that `piece` is a part of, after copying it to `volume` if necessary.

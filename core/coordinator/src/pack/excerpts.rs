@@ -8,7 +8,7 @@ use pacsvault_ports::peer::RequestError;
 
 use crate::{
     coordinator::Coordinator,
-    decrypt::Encrypted,
+    decrypt::{Decryptor, Encrypted},
     fetch::FetchError,
     member_reader::corrupt_pack_error,
     memory::to_usize,
@@ -38,6 +38,15 @@ impl ExcerptReader {
         coordinator: &Coordinator,
         member: &CommittedVersion,
     ) -> Result<Option<Self>, RequestError> {
+        Self::open_with(coordinator, member, None).await
+    }
+
+    /// Like [`Self::open`], but reads nothing if the entire `stored` section is given.
+    pub(super) async fn open_with(
+        coordinator: &Coordinator,
+        member: &CommittedVersion,
+        stored: Option<Bytes>,
+    ) -> Result<Option<Self>, RequestError> {
         let commit = &member.commit;
         let Some(section) = Encrypted::excerpts(&*coordinator.keyring()?, commit)? else {
             return Ok(None);
@@ -46,18 +55,22 @@ impl ExcerptReader {
         let source = StripeSource::new(
             coordinator.committer.cluster.clone(),
             Arc::new(member.clone()),
-            Some(section),
+            Some(section.clone()),
         );
-        let range = Trailer::tail_range(section_bytes);
-        let tail = source.read(range.clone()).bytes().await;
-        let tail = tail.map_err(FetchError::for_current_record)?;
+        let tail = match stored {
+            Some(stored) => Decryptor::new(section).decrypt(stored)?.into(),
+            None => {
+                let tail = source.read(Trailer::tail_range(section_bytes)).bytes();
+                tail.await.map_err(FetchError::for_current_record)?
+            }
+        };
         let trailer = Trailer::parse(&tail, section_bytes)
             .map_err(|error| corrupt_pack_error(commit.write_id, error))?;
         Ok(Some(Self {
             source,
             trailer,
+            tail_start: section_bytes - tail.len() as u64,
             tail,
-            tail_start: range.start,
         }))
     }
 

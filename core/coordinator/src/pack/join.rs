@@ -9,8 +9,8 @@ use pacsvault_model::{
     encryption::Salt,
     health::persisted_shards,
     ids::{Digest, ShardIndex, StripeIndex, VolumeId},
-    interleave::columns,
-    join::{Destination, JoinShards, ShardPiece},
+    interleave::{columns, gather},
+    join::{Destination, JoinShards, JoinedShard, ShardPiece},
     layout::{
         DurabilityTarget, Layout, Profile,
         placement::study_seed,
@@ -23,8 +23,10 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Class, ErrorCode, PeerExt, RequestError};
 
-use super::sources::SourceSection;
-use crate::{cluster::Cluster, cluster_state::rpc_target, stripe_writer::StripePlan};
+use super::sources::{SourceSection, StoredExcerpts};
+use crate::{
+    cluster::Cluster, cluster_state::rpc_target, memory::to_usize, stripe_writer::StripePlan,
+};
 
 /// A stripe that consists of sections of existing versions.
 pub struct JoinedStripe<'a> {
@@ -41,6 +43,7 @@ impl JoinedStripe<'_> {
         plan: &StripePlan,
         index: StripeIndex,
         salt: Salt,
+        excerpts: &mut StoredExcerpts,
     ) -> Result<Option<StripeRecord>, RequestError> {
         let profile = &plan.profile;
         let layout = &*cluster.layout().await?;
@@ -58,7 +61,7 @@ impl JoinedStripe<'_> {
         };
         let mut requests = self.requests(&placement);
         let digests = match send(cluster, layout, requests.clone()).await {
-            Ok(digests) => digests,
+            Ok(shards) => self.collect(&shards, excerpts),
             Err(error) => {
                 tracing::info!(code = %error.code, %error, "cannot join a stripe; encoding it instead");
                 return Ok(None);
@@ -100,6 +103,7 @@ impl JoinedStripe<'_> {
         layout: &Layout,
         pack: &CommitRecord,
         record: &StripeRecord,
+        excerpts: &mut StoredExcerpts,
     ) -> bool {
         if !self.consists_of_rows(pack.code) || record.persisted != all_shards(pack.code) {
             return false;
@@ -111,8 +115,29 @@ impl JoinedStripe<'_> {
                 piece.volume = request.volume;
             }
         }
-        let digests = send(cluster, layout, requests).await;
-        digests.is_ok_and(|digests| merkle::root(&digests) == record.shard_root)
+        let shards = send(cluster, layout, requests).await;
+        shards
+            .is_ok_and(|shards| merkle::root(&self.collect(&shards, excerpts)) == record.shard_root)
+    }
+
+    /// Adds the excerpts in the suffixes of `shards` to `excerpts`, and returns the digests.
+    fn collect(&self, shards: &[JoinedShard], excerpts: &mut StoredExcerpts) -> Vec<Digest> {
+        let mut offset = 0;
+        for source in self.sections {
+            let Some(stored) = source.small_excerpt() else {
+                continue;
+            };
+            let commit = &source.version.commit;
+            let columns = columns(commit.code, &stored);
+            let data_shards = shards.iter().take(commit.code.data());
+            let suffixes =
+                data_shards.map(|shard| shard.suffixes.get(offset..).unwrap_or_default());
+            let range = to_usize(stored.start)..to_usize(stored.end);
+            let excerpt = gather(&Vec::from_iter(suffixes), to_usize(columns.start), range);
+            excerpts.extend(excerpt.map(|excerpt| (commit.write_id, excerpt.into())));
+            offset += to_usize(columns.end - columns.start);
+        }
+        shards.iter().map(|shard| shard.digest).collect()
     }
 
     /// Returns whether the stripe is the concatenation of whole rows of stripes with `code`.
@@ -166,6 +191,9 @@ impl JoinedStripe<'_> {
         let request = |(shard, volume): (ShardIndex, &VolumeId)| {
             let piece = |source: &SourceSection| {
                 let commit = &source.version.commit;
+                let is_data = usize::from(shard.0) < commit.code.data();
+                let excerpt = source.small_excerpt().filter(|_| is_data);
+                let suffix = columns(commit.code, &excerpt.unwrap_or_default());
                 ShardPiece {
                     id: ShardId {
                         write_id: commit.write_id,
@@ -175,6 +203,7 @@ impl JoinedStripe<'_> {
                     volume: source.stripe().placement[usize::from(shard.0)],
                     root: source.stripe().shard_root,
                     columns: columns(commit.code, &source.section.stored),
+                    suffix_bytes: suffix.end - suffix.start,
                 }
             };
             JoinShards {
@@ -201,12 +230,12 @@ fn all_shards(code: Code) -> u32 {
     u32::MAX >> (u32::BITS as usize - code.total())
 }
 
-/// Sends the requests concurrently, and returns the digests of the joined shards.
+/// Sends the requests concurrently.
 async fn send(
     cluster: &Cluster,
     layout: &Layout,
     requests: Vec<JoinShards>,
-) -> Result<Vec<Digest>, RequestError> {
+) -> Result<Vec<JoinedShard>, RequestError> {
     let mut calls = Vec::new();
     for request in requests {
         let target = layout

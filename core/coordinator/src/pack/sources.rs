@@ -4,11 +4,15 @@
 //! A record is never looked up again, because a lookup is audited as a read and counts as use of the
 //! study. Errors name a write ID and no object key.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
+use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_dicom::excerpt::ExcerptSelector;
-use pacsvault_model::catalog::{CommittedVersion, Section, StripeRecord};
+use pacsvault_model::{
+    catalog::{CommittedVersion, Section, StripeRecord},
+    ids::WriteId,
+};
 use pacsvault_ports::peer::RequestError;
 
 use super::excerpts::ExcerptReader;
@@ -26,6 +30,11 @@ use crate::{
 const CONCURRENT_READS_MAX: usize = 16;
 /// The most members of one pack whose excerpts are read together.
 const BATCH_MEMBERS_MAX: usize = 64;
+/// The largest stored excerpt that the volumes return when they join its instance.
+const RETURNED_EXCERPT_BYTES_MAX: u64 = 8 << 10;
+
+/// The encrypted excerpt sections of loose writes. They are not authenticated yet.
+pub type StoredExcerpts = BTreeMap<WriteId, Bytes>;
 
 /// A section of an existing version, and its position in a stripe of the new pack.
 pub struct SourceSection {
@@ -37,6 +46,13 @@ pub struct SourceSection {
 impl SourceSection {
     pub fn stripe(&self) -> &StripeRecord {
         &self.version.commit.stripes[self.section.stripe.0 as usize]
+    }
+
+    /// Returns the range of the excerpt that follows the section in its stripe, unless it is large.
+    pub fn small_excerpt(&self) -> Option<Range<u64>> {
+        let excerpt = self.version.commit.excerpt_section()?;
+        let is_small = excerpt.stored_bytes() <= RETURNED_EXCERPT_BYTES_MAX;
+        (is_small && excerpt.stripe == self.section.stripe).then_some(excerpt.stored)
     }
 }
 
@@ -79,10 +95,11 @@ pub async fn copy_sections(
 }
 
 /// Calls `visit` with the position and the excerpt of each of `sources`, in order. The sources must
-/// belong to one study or bucket.
+/// belong to one study or bucket. The excerpts that `stored` lacks are read.
 pub async fn visit_excerpts(
     coordinator: &Coordinator,
     sources: &[CommittedVersion],
+    stored: &StoredExcerpts,
     throttle: Throttle<'_>,
     mut visit: impl FnMut(usize, Vec<Piece>),
 ) -> Result<(), RequestError> {
@@ -94,7 +111,7 @@ pub async fn visit_excerpts(
     {
         for batch in same_write.chunks(BATCH_MEMBERS_MAX) {
             reads.push(async move {
-                match stored_excerpts(coordinator, batch).await {
+                match stored_excerpts(coordinator, batch, stored).await {
                     Some(excerpts) => Ok(excerpts),
                     None => select_excerpts(coordinator, batch, throttle).await,
                 }
@@ -116,8 +133,11 @@ pub async fn visit_excerpts(
 async fn stored_excerpts(
     coordinator: &Coordinator,
     sources: &[CommittedVersion],
+    stored: &StoredExcerpts,
 ) -> Option<Vec<Vec<Piece>>> {
-    let reader = ExcerptReader::open(coordinator, &sources[0]).await.ok()??;
+    let stored = stored.get(&sources[0].commit.write_id).cloned();
+    let reader = ExcerptReader::open_with(coordinator, &sources[0], stored);
+    let reader = reader.await.ok()??;
     let mut current: Option<&ExcerptGroup> = None;
     let mut decoded = BTreeMap::new();
     let mut excerpts = Vec::new();

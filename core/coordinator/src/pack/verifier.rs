@@ -34,7 +34,7 @@ use pacsvault_ports::{
 
 use super::{
     join::JoinedStripe,
-    sources::{SourceSection, copy_sections, visit_excerpts},
+    sources::{SourceSection, StoredExcerpts, copy_sections, visit_excerpts},
 };
 use crate::{
     cluster::{Cluster, shutdown_error},
@@ -80,8 +80,9 @@ pub async fn verify_pack(
         .await
         .ok_or_else(shutdown_error)??;
     let mut stripe = StripeIndex(0);
+    let mut excerpts = StoredExcerpts::new();
     for sections in &stripes {
-        check_stripe(cluster, &pack, stripe, sections, throttle).await?;
+        check_stripe(cluster, &pack, stripe, sections, &mut excerpts, throttle).await?;
         stripe.0 += 1;
     }
 
@@ -93,9 +94,15 @@ pub async fn verify_pack(
         offsets.extend(original.as_ref().map(|_| member.extent.offset));
         sources.extend(original.clone());
     }
-    visit_excerpts(coordinator, &sources, throttle, |position, pieces| {
-        expected.insert(offsets[position], Some(excerpt_digest(&pieces)));
-    })
+    visit_excerpts(
+        coordinator,
+        &sources,
+        &excerpts,
+        throttle,
+        |position, pieces| {
+            expected.insert(offsets[position], Some(excerpt_digest(&pieces)));
+        },
+    )
     .await?;
     let stored = read_back_stripe(cluster, &pack, stripe, throttle).await?;
     let check = {
@@ -185,6 +192,7 @@ async fn check_stripe(
     pack: &Arc<CommittedVersion>,
     stripe: StripeIndex,
     sections: &[SourceSection],
+    excerpts: &mut StoredExcerpts,
     throttle: Throttle<'_>,
 ) -> Result<(), VerifyError> {
     let record = &pack.commit.stripes[stripe.0 as usize];
@@ -195,7 +203,7 @@ async fn check_stripe(
     throttle(record.stripe_bytes).await?;
     let layout = cluster.recent_layout().await?;
     if joined
-        .has_root_of(cluster, &layout, &pack.commit, record)
+        .has_root_of(cluster, &layout, &pack.commit, record, excerpts)
         .await
     {
         return check_shards(cluster, pack, stripe).await;

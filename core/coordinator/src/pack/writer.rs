@@ -26,7 +26,7 @@ use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
 use super::{
     join::{JoinedStripe, padded_bytes},
-    sources::{SourceSection, copy_sections, source_error, visit_excerpts},
+    sources::{SourceSection, StoredExcerpts, copy_sections, source_error, visit_excerpts},
 };
 use crate::{
     compressor::{BATCH_BYTES, Compressor},
@@ -107,6 +107,8 @@ pub struct PackWriter<'a> {
     size_bytes: u64,
     stripes: StripeWriter,
     excerpts: ExcerptWriter,
+    /// The excerpts of the versions that have been joined, until they are added to `excerpts`.
+    joined_excerpts: StoredExcerpts,
     manifest: PackManifest,
     /// Set during a call, so that it stays set if the call fails or is canceled.
     is_interrupted: bool,
@@ -167,6 +169,7 @@ impl<'a> PackWriter<'a> {
             started_at,
             throttle,
             excerpts: ExcerptWriter::default(),
+            joined_excerpts: StoredExcerpts::new(),
             stripes: StripeWriter::new(cluster.clone(), plan),
             manifest: PackManifest::default(),
             is_interrupted: false,
@@ -178,18 +181,20 @@ impl<'a> PackWriter<'a> {
     /// # Errors
     ///
     /// Fails if a version is unreadable, or if the pack cannot be stored. The message contains no
-    /// object keys. [`Self::finish`] can also find that a version is unreadable.
+    /// object keys.
     pub async fn add_versions(&mut self, sources: &[CommittedVersion]) -> Result<(), RequestError> {
         self.begin_members(sources.len())?;
         let first = self.manifest.members.len();
         for source in sources {
             self.add_version(source).await?;
         }
+        Box::pin(self.close_stripe()).await?;
         let members = &self.manifest.members[first..];
         let excerpts = &mut self.excerpts;
         visit_excerpts(
             &self.coordinator,
             sources,
+            &take(&mut self.joined_excerpts),
             self.throttle,
             |position, pieces| {
                 // An excerpt that exceeds a limit is omitted, and readers use the content instead.
@@ -476,7 +481,13 @@ impl<'a> PackWriter<'a> {
         };
         let index = self.stripes.next_index();
         if let Some(record) = joined
-            .write(&cluster, &self.stripes.plan, index, salt)
+            .write(
+                &cluster,
+                &self.stripes.plan,
+                index,
+                salt,
+                &mut self.joined_excerpts,
+            )
             .await?
         {
             return self.stripes.add_durable(record).await;

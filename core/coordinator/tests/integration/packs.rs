@@ -232,6 +232,18 @@ async fn shards_are_joined_unless_they_must_be_encoded_again() {
 }
 
 #[tokio::test]
+async fn joining_needs_no_request_for_each_member() {
+    let mut request_counts = BTreeSet::new();
+    for member_count in [2, 20] {
+        let study = PackedStudy::new(&vec![image(3_001); member_count], |_| {}).await;
+        study.verify().await.unwrap();
+        let (requests, _) = take_traffic(&study);
+        request_counts.insert(requests - member_count * study.pack.commit.code.total());
+    }
+    assert_eq!(request_counts.len(), 1, "{request_counts:?}");
+}
+
+#[tokio::test]
 async fn member_cannot_be_reencoded_alone() {
     let study = PackedStudy::new(&[content(10)], |_| {}).await;
     let member = &study.activate()[0];

@@ -12,7 +12,7 @@ use crate::{
     catalog::Error,
     encryption::Encryption,
     ids::{Digest, ShardIndex, StripeIndex, VolumeId, WriteId},
-    join::{Destination, JoinShards, ShardPiece},
+    join::{Destination, JoinShards, JoinedShard, ShardPiece},
     limits::{LABEL_BYTES_MAX, STRIPE_BYTES_MAX},
     shard::{DurableShard, Label, ObjectLabel, ShardHeader, ShardId},
 };
@@ -51,6 +51,7 @@ impl From<&JoinShards> for v1::JoinShardsRequest {
             shard_root: copy_bytes(&piece.root.0),
             offset_bytes: piece.columns.start,
             len_bytes: piece.columns.end - piece.columns.start,
+            suffix_bytes: piece.suffix_bytes,
         };
         let destination_message = |destination: &Destination| v1::JoinDestination {
             id: Some((&destination.id).into()),
@@ -77,9 +78,11 @@ impl TryFrom<v1::JoinShardsRequest> for JoinShards {
     fn try_from(message: v1::JoinShardsRequest) -> Parsed<Self> {
         let mut pieces = Vec::with_capacity(message.pieces.len());
         let mut total_bytes = 0;
+        let mut suffix_bytes = 0;
         for piece in message.pieces {
             total_bytes = piece.len_bytes.saturating_add(total_bytes);
-            if total_bytes.max(piece.offset_bytes) > STRIPE_BYTES_MAX {
+            suffix_bytes = piece.suffix_bytes.saturating_add(suffix_bytes);
+            if total_bytes.max(suffix_bytes).max(piece.offset_bytes) > STRIPE_BYTES_MAX {
                 return Err(InvalidField::new("pieces", "exceed the size of a shard"));
             }
             pieces.push(ShardPiece {
@@ -87,6 +90,7 @@ impl TryFrom<v1::JoinShardsRequest> for JoinShards {
                 volume: VolumeId(parse_fixed("pieces.volume", &piece.volume)?),
                 root: Digest(parse_fixed("pieces.shard_root", &piece.shard_root)?),
                 columns: piece.offset_bytes..piece.offset_bytes + piece.len_bytes,
+                suffix_bytes: piece.suffix_bytes,
             });
         }
         Ok(Self {
@@ -115,18 +119,22 @@ impl TryFrom<v1::JoinDestination> for Destination {
     }
 }
 
-impl From<&Digest> for v1::JoinShardsResponse {
-    fn from(digest: &Digest) -> Self {
+impl From<&JoinedShard> for v1::JoinShardsResponse {
+    fn from(joined: &JoinedShard) -> Self {
         Self {
-            digest: copy_bytes(&digest.0),
+            digest: copy_bytes(&joined.digest.0),
+            suffixes: joined.suffixes.clone(),
         }
     }
 }
 
-impl TryFrom<v1::JoinShardsResponse> for Digest {
+impl TryFrom<v1::JoinShardsResponse> for JoinedShard {
     type Error = InvalidField;
     fn try_from(message: v1::JoinShardsResponse) -> Parsed<Self> {
-        parse_fixed("digest", &message.digest).map(Self)
+        Ok(Self {
+            digest: Digest(parse_fixed("digest", &message.digest)?),
+            suffixes: message.suffixes,
+        })
     }
 }
 

@@ -24,8 +24,8 @@ use pacsvault_model::{
         FailureScenario, Task,
         report::{DrainPlan, Health, Heartbeat, RepairOutcome, StopDecision, StopRequest, WhatIf},
     },
-    ids::{Digest, LogIndex, NodeName, VolumeId, WallMillis},
-    join::JoinShards,
+    ids::{LogIndex, NodeName, VolumeId, WallMillis},
+    join::{JoinShards, JoinedShard},
     layout::Layout,
     origin::Principal,
     shard::DurableShard,
@@ -95,7 +95,7 @@ declare_rpcs! {
         /// Concatenates ranges of shards, and returns the digest of the result.
         JoinShards = "/pacsvault.internal.v1.Shards/JoinShards" {
             request: Box<JoinShards> as Boxed<v1::JoinShardsRequest>,
-            reply: Digest as Converted<v1::JoinShardsResponse>,
+            reply: JoinedShard as Converted<v1::JoinShardsResponse>,
             roles: RoleRule::REPAIR, permission: Permission::OPERATE, check: Cluster,
             effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,
         }

@@ -401,23 +401,23 @@ impl TestCluster {
                 let missing = || {
                     RequestError::new(Class::NotFound, ErrorCode::ShardNotFound, "no such shard")
                 };
-                let mut sources = std::collections::BTreeMap::new();
-                for piece in join.sources() {
+                let mut result = pacsvault_model::join::Concatenation::new(&join);
+                for piece in result.sources() {
                     let source = state.shards.get(&(piece.volume, piece.id));
                     let source = source.filter(|(header, data)| piece.is_part_of(header, data));
-                    sources.insert(piece.id, source.ok_or_else(missing)?.1.clone());
+                    let (_, data) = source.ok_or_else(missing)?;
+                    result.add(piece.id, data).expect("the pieces exist");
                 }
-                let data = join.concatenate(&sources).expect("the pieces exist");
-                let digest = Digest::of(&data);
+                let (joined, data) = result.finish();
                 if let Some(destination) = &join.destination {
                     let header = destination
-                        .header(&data, digest)
+                        .header(&data, joined.digest)
                         .expect("the digest matches");
                     state
                         .shards
                         .insert((join.volume, header.id), (header, data));
                 }
-                Reply::JoinShards(digest)
+                Reply::JoinShards(joined)
             }
             Request::CheckShard(check) => {
                 self.handle_request(node, Request::GetShard(check.0))?;
