@@ -77,8 +77,15 @@ pub fn interleave(code: Code, stripe: &[u8]) -> Vec<u8> {
     let mut shards = vec![0; shard_bytes * row_bytes];
     let rows = stripe.chunks_exact(row_bytes);
     for (index, shard) in shards.chunks_exact_mut(shard_bytes).enumerate() {
-        for (byte, row) in shard.iter_mut().zip(rows.clone()) {
-            *byte = row[index];
+        if row_bytes == 4 {
+            // The compiler vectorizes a shift, but not an index.
+            for (byte, row) in shard.iter_mut().zip(stripe.as_chunks().0) {
+                *byte = (u32::from_le_bytes(*row) >> (8 * index)).to_le_bytes()[0];
+            }
+        } else {
+            for (byte, row) in shard.iter_mut().zip(rows.clone()) {
+                *byte = row[index];
+            }
         }
         if let Some(byte) = rows.remainder().get(index) {
             shard[shard_bytes - 1] = *byte;
