@@ -14,9 +14,9 @@
 //!   definite, because recovery may still find its shards.
 //! - No member is acknowledged while an earlier one has been waiting for its commit for too long.
 
-use std::{collections::BTreeMap, mem::take, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, mem::take, pin::pin, sync::Arc, time::Duration};
 
-use futures::future::join_all;
+use futures::future::{join_all, select};
 use pacsvault_model::{
     catalog::{
         Command, CommitRecord, CommittedVersion, Outcome, Rejection,
@@ -27,7 +27,7 @@ use pacsvault_model::{
     layout::Layout,
 };
 use pacsvault_ports::{
-    env::{Env, timeout},
+    env::{Env, tick},
     trace_context::{Actor, TraceContext, current_actor, current_connection},
 };
 use parking_lot::Mutex;
@@ -249,7 +249,8 @@ impl PackWriter {
     /// Takes the pack through its phases. Returns `false` if it was refused, sealed or abandoned.
     async fn run(&self, env: &dyn Env) -> bool {
         loop {
-            timeout(env, COMMIT_INTERVAL, self.wake.notified()).await;
+            // All packs of a process commit at the same moment, so that they share log entries.
+            select(pin!(self.wake.notified()), tick(env, COMMIT_INTERVAL)).await;
             let opening = match &self.state.lock().phase {
                 Phase::Opening(pack) => Some(Pack::clone(pack)),
                 _ => None,
