@@ -132,7 +132,7 @@ pub struct Client {
     site: usize,
     pub(crate) host: HostId,
     session: SessionId,
-    process: ProcessId,
+    pub process: ProcessId,
     env: Option<SharedEnv>,
     coordinator: Option<Coordinator>,
     rng: SimRng,

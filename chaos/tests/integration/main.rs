@@ -8,6 +8,7 @@ mod health;
 mod isolation;
 mod jobs;
 mod object_storage;
+mod open_packs;
 mod packing;
 mod restore;
 mod rewind;

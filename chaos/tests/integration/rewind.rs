@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use pacsvault_catalog::{approval, objects, packs, removal, retention, review};
+use pacsvault_catalog::{objects, packs, removal, retention, review};
 use pacsvault_chaos::{
     checks::{orphans::find_orphans, workload::Workload},
     clients::Client,
@@ -16,29 +16,26 @@ use pacsvault_chaos::{
     scenario::Scenario,
     trials::rewind::{ORIGINALS_RESTORED, rewind_cluster, shard_inventory},
 };
-use pacsvault_consensus::Replica;
-use pacsvault_coordinator::{Coordinator, GetQuery, PutHeader};
+use pacsvault_coordinator::{Coordinator, PutHeader};
 use pacsvault_model::{
     catalog::{
-        Command, CommitRecord, Outcome, Rejection,
-        approval::digest,
+        Command, CommitRecord,
         command::{GovernanceCommand, Relocate, Rewrap, WrappedItem},
         expunge::ExpungeReason,
         removal::{Removal, RemovalMode},
     },
     ids::{ObjectKey, ObjectScope, ShardIndex, StripeIndex, VolumeId, WallMillis},
     layout::NodeState,
-    origin::{Origin, Principal, RequestId},
     policy::Policy,
     shard::ShardId,
-    wire::{Proposal, v1},
 };
-use pacsvault_ports::{
-    kv::{Batch, Durability, Kv},
-    peer::check_outcomes,
-};
+use pacsvault_ports::kv::{Batch, Durability, Kv};
 
-use crate::support::{init_cluster, leader, seed_count, simulate};
+use crate::support::{
+    init_cluster, leader,
+    requests::{assert_readable, commit, content, eventually, must_commit, replay_writes, replica},
+    seed_count, simulate,
+};
 
 const WINDOW: Duration = Duration::from_secs(90);
 const STUDIES: u64 = 6;
@@ -48,68 +45,11 @@ const ATTACK_ROUNDS: usize = 30;
 const CLOCK_JUMP_MILLIS: i64 = 400 * 86_400_000;
 /// The time after which the background tasks have reacted to a change.
 const REACTION_TIME: Duration = Duration::from_secs(5);
-const ATTEMPTS_MAX: usize = 60;
 const HOLD: &str = "case-1";
 const FORGED_SNAPSHOT: &str = "forged snapshot installed";
 const RARE_EVENTS: [&str; 2] = [FORGED_SNAPSHOT, ORIGINALS_RESTORED];
 /// The first byte of the catalog rows without which every shard is an orphan.
 const WRITE_INDEX: u8 = 0x13;
-
-fn replica(cluster: &Cluster) -> Arc<dyn Replica> {
-    cluster.newest_replica().expect("a replica is running")
-}
-
-fn content(key: &ObjectKey) -> Bytes {
-    key.to_string().repeat(100).into()
-}
-
-async fn eventually(sim: &Sim, goal: &str, attempt: impl AsyncFn() -> Result<(), String>) {
-    for _ in 0..ATTEMPTS_MAX {
-        if attempt().await.is_ok() {
-            return;
-        }
-        sim.wait(Duration::from_millis(500)).await;
-    }
-    assert_eq!(attempt().await, Ok(()), "cannot {goal}; {:?}", sim.panics());
-}
-
-/// Makes the leader append `commands` in the name of `operator`.
-async fn propose(
-    cluster: &Cluster,
-    operator: &str,
-    commands: Vec<Command>,
-) -> Result<Vec<Outcome>, String> {
-    let machine = leader(cluster).ok_or("there is no leader")?;
-    let replica = cluster.replica(machine).ok_or("the leader is down")?;
-    let origin = Origin::new(Principal::Operator(operator.into()), RequestId::new(1));
-    let outcomes = replica.propose_local(Proposal::new(origin, commands)).await;
-    outcomes.map_err(|error| error.message)
-}
-
-/// Commits `commands`, and invents an approver if they need one.
-async fn commit(cluster: &Cluster, commands: Vec<Command>) -> Result<(), String> {
-    let mut outcomes = propose(cluster, "operator", commands.clone()).await?;
-    if matches!(
-        outcomes[0],
-        Outcome::Rejected(Rejection::ApprovalRequired(_))
-    ) {
-        let request = GovernanceCommand::Request(commands).into();
-        outcomes = propose(cluster, "operator", vec![request]).await?;
-        let pending = approval::requests(replica(cluster).view().as_ref());
-        let pending = pending.expect("the catalog is readable");
-        let newest = pending.iter().max_by_key(|request| request.index);
-        let newest = newest.ok_or_else(|| format!("{outcomes:?}"))?;
-        let approve = GovernanceCommand::Approve(digest(newest)).into();
-        outcomes = propose(cluster, "approver", vec![approve]).await?;
-    }
-    check_outcomes(&outcomes).map_err(|error| error.to_string())
-}
-
-async fn must_commit(cluster: &Cluster, command: impl Into<Command>) {
-    let command = command.into();
-    let attempt = async || commit(cluster, vec![command.clone()]).await;
-    eventually(&cluster.sim, &format!("commit {command:?}"), attempt).await;
-}
 
 async fn store_studies(sim: &Sim, client: &Coordinator, prefix: &str) -> Vec<ObjectKey> {
     let mut keys = Vec::new();
@@ -128,23 +68,6 @@ async fn store_studies(sim: &Sim, client: &Coordinator, prefix: &str) -> Vec<Obj
         keys.push(key);
     }
     keys
-}
-
-async fn assert_readable(sim: &Sim, client: &Coordinator, keys: &[ObjectKey]) {
-    for key in keys {
-        eventually(sim, &format!("read {key}"), async || {
-            let read = async {
-                client
-                    .get(GetQuery::whole(key.clone()))
-                    .await?
-                    .bytes()
-                    .await
-            };
-            assert_eq!(read.await.map_err(|error| error.to_string())?, content(key));
-            Ok(())
-        })
-        .await;
-    }
 }
 
 fn stored_shards(cluster: &Cluster) -> BTreeSet<(ShardId, VolumeId)> {
@@ -323,21 +246,6 @@ async fn attack(cluster: &Arc<Cluster>, keys: &[ObjectKey], rng: &mut SimRng) ->
     attacker
 }
 
-/// Discards the attacker's changes, and then replays the writes.
-async fn review(cluster: &Cluster) {
-    let items = review::items(replica(cluster).view().as_ref(), 0, 1_000);
-    let mut items = items.expect("the catalog is readable");
-    let is_write = |item: &v1::ReviewItem| item.kind() == v1::ReviewKind::Write;
-    items.sort_by_key(is_write);
-    for item in &items {
-        let decision = GovernanceCommand::Decide {
-            item: item.id,
-            replay: is_write(item),
-        };
-        must_commit(cluster, decision).await;
-    }
-}
-
 /// Returns the rare events that have occurred.
 async fn run_scenario(sim: Sim, cluster: Arc<Cluster>) -> Vec<&'static str> {
     let rng = &mut sim.random(SimRng::fork);
@@ -390,7 +298,7 @@ async fn run_scenario(sim: Sim, cluster: Arc<Cluster>) -> Vec<&'static str> {
     sim.wait(WINDOW + 2 * REACTION_TIME).await;
     let view = replica(&cluster).view();
     assert!(review::is_withheld(view.as_ref(), &held).expect("the catalog is readable"));
-    review(&cluster).await;
+    replay_writes(&cluster).await;
 
     let client = Client::new(&workload, 0).coordinator();
     assert_readable(&sim, &client, &keys).await;

@@ -1,5 +1,7 @@
 //! Helpers for running trials, and simulated clusters with a policy.
 
+pub mod requests;
+
 use std::{sync::Arc, time::Duration};
 
 use pacsvault_chaos::{
