@@ -53,11 +53,24 @@ struct Connections {
     control: Arc<Link>,
     bulk: Vec<Arc<Link>>,
     uploads: Arc<Link>,
+    /// Carries small shards that follow each other closely, with CUBIC (see ADR 5).
+    series: Arc<Link>,
+    small_shard_sent_at: Mutex<Option<Instant>>,
     /// The round-robin counter for `bulk`.
     next_bulk: AtomicUsize,
 }
 
 impl Connections {
+    fn link_for(&self, method: Method, message_bytes: usize) -> &Arc<Link> {
+        if method == Method::PutShard && message_bytes <= limits::SERIES_MESSAGE_BYTES_MAX {
+            let previous = self.small_shard_sent_at.lock().replace(Instant::now());
+            if previous.is_some_and(|sent_at| sent_at.elapsed() < limits::SERIES_PAUSE_MAX) {
+                return &self.series;
+            }
+        }
+        self.link(method.spec().lane)
+    }
+
     fn link(&self, lane: Lane) -> &Arc<Link> {
         match lane {
             Lane::Consensus => &self.consensus,
@@ -127,21 +140,24 @@ impl TonicPeer {
                 error.to_string(),
             )
         })?;
-        let link = |connect_timeout| {
+        let link = |connect_timeout, congestion_control| {
             Link::new(
                 target.address.clone(),
                 self.source,
                 config.clone(),
                 connect_timeout,
+                congestion_control,
             )
         };
         let connections = Arc::new(Connections {
-            consensus: link(limits::CONNECT_TIMEOUT),
-            control: link(limits::CONNECT_TIMEOUT),
+            consensus: link(limits::CONNECT_TIMEOUT, None),
+            control: link(limits::CONNECT_TIMEOUT, None),
             bulk: (0..limits::BULK_CONNECTIONS)
-                .map(|_| link(limits::BULK_CONNECT_TIMEOUT))
+                .map(|_| link(limits::BULK_CONNECT_TIMEOUT, None))
                 .collect(),
-            uploads: link(limits::BULK_CONNECT_TIMEOUT),
+            uploads: link(limits::BULK_CONNECT_TIMEOUT, None),
+            series: link(limits::BULK_CONNECT_TIMEOUT, Some("cubic")),
+            small_shard_sent_at: Mutex::default(),
             next_bulk: AtomicUsize::new(0),
         });
         targets.insert(target.clone(), connections.clone());
@@ -177,7 +193,9 @@ impl Peer for TonicPeer {
                     text,
                 ));
             }
-            Ok((self.link(target, method.spec().lane)?, method, payload))
+            let connections = self.connections(target)?;
+            let link = connections.link_for(method, payload.message_bytes());
+            Ok((link.clone(), method, payload))
         });
         match prepared {
             Ok((link, method, payload)) => {

@@ -48,6 +48,11 @@ pub const RESPONSE_HEADER_LIST_BYTES: u32 = 64 << 10;
 /// The number of connections per target for shards. Two connections let two cores encrypt in
 /// parallel, and more only add handshakes.
 pub const BULK_CONNECTIONS: usize = 2;
+/// The largest shard that can use the connection for series. A CT slice has shards of 40 to 130 KiB.
+pub const SERIES_MESSAGE_BYTES_MAX: usize = 256 << 10;
+/// The longest pause between two such shards. It is the shortest one after which Linux reduces the
+/// congestion window (RFC 2861).
+pub const SERIES_PAUSE_MAX: Duration = Duration::from_millis(200);
 /// The maximum number of targets with open connections. A cluster has tens of nodes. At this limit,
 /// the client drops all connections and reconnects on demand.
 pub const TARGETS_MAX: usize = 1_024;
@@ -82,7 +87,7 @@ pub const DOWNLOAD_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// plus its buffers and one frame while it is busy.
 pub const CONNECTIONS_MAX: usize = 4_096;
 /// The maximum number of open connections per certificate key. It allows for
-/// 100 processes that share a certificate, with five connections each. The effective limit is lower
+/// 85 processes that share a certificate, with six connections each. The effective limit is lower
 /// when the server has few free connections.
 pub const PEER_CONNECTIONS_MAX: usize = 512;
 /// The maximum number of open connections of a revoked key. A removed node needs a few to leave the

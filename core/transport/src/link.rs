@@ -151,6 +151,8 @@ pub struct Link {
     tls: Arc<ClientConfig>,
     /// The timeout for the handshakes with each address.
     connect_timeout: Duration,
+    /// The TCP algorithm to use instead of the host's default.
+    congestion_control: Option<&'static str>,
     state: Mutex<State>,
     /// The address of the last successful connection, which is tried first.
     last_address: Mutex<Option<SocketAddr>>,
@@ -164,12 +166,14 @@ impl Link {
         source: Option<IpAddr>,
         tls: Arc<ClientConfig>,
         connect_timeout: Duration,
+        congestion_control: Option<&'static str>,
     ) -> Arc<Self> {
         Arc::new(Self {
             address,
             source,
             tls,
             connect_timeout,
+            congestion_control,
             state: Mutex::new(State::Idle),
             last_address: Mutex::default(),
         })
@@ -341,7 +345,7 @@ impl Link {
         let to_request_error = |error: io::Error| {
             RequestError::new(Class::Retry, ErrorCode::NodeUnreachable, error.to_string())
         };
-        let socket = connect_from(self.source, address)
+        let socket = connect_from(self.source, address, self.congestion_control)
             .await
             .map_err(to_request_error)?;
         let socket = MonitoredSocket::for_client(socket).map_err(to_request_error)?;
@@ -419,17 +423,25 @@ impl Link {
 }
 
 /// Opens a TCP connection from `source`, or from an address that the operating system chooses.
-async fn connect_from(source: Option<IpAddr>, address: SocketAddr) -> io::Result<TcpStream> {
-    let Some(source) = source else {
-        return TcpStream::connect(address).await;
-    };
-    let add_source =
-        |error: io::Error| io::Error::new(error.kind(), format!("from {source}: {error}"));
-    let socket = if source.is_ipv4() {
+async fn connect_from(
+    source: Option<IpAddr>,
+    address: SocketAddr,
+    congestion_control: Option<&str>,
+) -> io::Result<TcpStream> {
+    let socket = if address.is_ipv4() {
         TcpSocket::new_v4()?
     } else {
         TcpSocket::new_v6()?
     };
+    if let Some(name) = congestion_control {
+        // The host may not allow the algorithm, in which case its default remains.
+        let _ = socket2::SockRef::from(&socket).set_tcp_congestion(name.as_bytes());
+    }
+    let Some(source) = source else {
+        return socket.connect(address).await;
+    };
+    let add_source =
+        |error: io::Error| io::Error::new(error.kind(), format!("from {source}: {error}"));
     socket
         .bind(SocketAddr::new(source, 0))
         .map_err(add_source)?;
@@ -636,7 +648,7 @@ mod tests {
             let failed = |error: io::Error| {
                 RequestError::new(Class::Retry, ErrorCode::NodeUnreachable, error.to_string())
             };
-            connect_from(None, address)
+            connect_from(None, address, None)
                 .await
                 .map_err(failed)?
                 .read_u8()
