@@ -94,7 +94,7 @@ class Benchmark:
         parts = self.options.parts
         for part in filter(TRIALS.get, parts):
             # The targets of the other trials are absolute.
-            for build in self.builds if part in ("traffic", "s3") else [""]:
+            for build in self.builds if part in ("traffic", "packed", "s3") else [""]:
                 with self.cluster(build) as testbed:
                     for variant, sample in TRIALS[part](testbed, self.store_paths):
                         round_trip_ms = NEAR_ROUND_TRIP_MS if part == "s3" else TARGET_ROUND_TRIP_MS

@@ -6,6 +6,7 @@ A trial receives the cluster and the files of a CT study. It yields each sample 
 import contextlib
 import http.client
 import io
+import json
 import os
 import statistics
 import threading
@@ -24,8 +25,8 @@ SMALL_INSTANCES_PER_S = 10
 # The time in which the cluster can notice the small instances before packing starts.
 LOAD_WARM_UP_S = 10
 PACKING_WINDOW_S = 60
-# The time in which garbage collection frees the originals of a pack.
-COLLECTION_S = 8
+# The time in which garbage collection, which polls every two seconds, frees the originals of a pack.
+COLLECTION_S = 4
 SLOW_MBIT_PER_S = 10
 LOSS_PERCENT = 20
 SETTLING_S = 30
@@ -84,6 +85,32 @@ def measure_traffic(testbed, paths):
     yield "", sample
 
 
+def measure_packed(testbed, paths):
+    """Requests the metadata of packed studies from a gateway that has not seen them, and then rebuilds a node."""
+    store_in_parallel(gateway(testbed, "a"), paths)
+    testbed.cli("storage pack run")
+    time.sleep(COLLECTION_S)
+    server = gateway(testbed, "b")
+    for study in testbed.cli("find"):
+        with contextlib.closing(http.client.HTTPConnection(server.web, timeout=TIMEOUT_S)) as connection:
+            started_at = time.monotonic()
+            connection.request("GET", f"/dicom-web/studies/{study['StudyInstanceUID']}/metadata", headers=server.web_headers)
+            body = connection.getresponse().read()
+            seconds = time.monotonic() - started_at
+        assert len(json.loads(body)) == len(paths), body[:1000]
+        yield "metadata", {"images_per_s": len(paths) / seconds}
+
+    leader = testbed.leader()
+    lost = testbed.select("node", site="b" if leader.site == "c" else "c")[-1]
+    [volume] = [row["id"] for row in testbed.report("storage repair status")["volumes"] if row["node"] == lost.name]
+    lost.stop()
+    started_at = time.monotonic()
+    testbed.cli(f"node volume fence {volume} --yes")
+    while not testbed.report(f"node drain {lost.name} --dry-run")["empty"]:
+        assert time.monotonic() < started_at + TIMEOUT_S, "the rebuild has not finished"
+    yield "rebuild", {"images_per_s": ASSOCIATIONS * len(paths) / (time.monotonic() - started_at)}
+
+
 def create_bucket(testbed, site):
     """Creates the bucket `images`, and returns an S3 client of the gateway in `site`."""
     testbed.cli(f"access grant gateway/gateway-{site} curator --unattended")
@@ -95,11 +122,11 @@ def create_bucket(testbed, site):
     return s3
 
 
-def put_objects(s3, paths):
+def put_objects(s3, paths, prefix=""):
     """Returns the objects per second."""
     started_at = time.monotonic()
     for path in paths:
-        s3.put_object(Bucket="images", Key=path.stem, Body=path.read_bytes())
+        s3.put_object(Bucket="images", Key=prefix + path.stem, Body=path.read_bytes())
     return len(paths) / (time.monotonic() - started_at)
 
 
@@ -107,8 +134,8 @@ def measure_puts(testbed, paths):
     with testbed.gateways_stopped():
         testbed.network.set_round_trip(NEAR_ROUND_TRIP_MS)
     s3 = create_bucket(testbed, "b" if testbed.leader().site == "a" else "a")
-    for index in range(3):
-        yield "", {"images_per_s": put_objects(s3, paths[index::3])}
+    for index in range(5):
+        yield "", {"images_per_s": put_objects(s3, paths, f"{index}-")}
 
 
 def measure_disk(testbed, paths):
@@ -207,6 +234,7 @@ def measure_loss(testbed, paths, leader="a1"):
 
 TRIALS = {
     "traffic": measure_traffic,
+    "packed": measure_packed,
     "s3": measure_puts,
     "disk": measure_disk,
     "packing": measure_packing,
