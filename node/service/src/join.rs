@@ -3,12 +3,12 @@
 //! A source that is on another volume is first copied to the joining volume, so that the second
 //! request and the verifier find it there. Garbage collection treats it like any other stale copy.
 
-use std::{collections::VecDeque, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_model::{
-    ids::{Digest, VolumeId},
+    ids::VolumeId,
     join::{Concatenation, JoinShards, JoinedShard, ShardPiece},
     limits::STRIPE_BYTES_MAX,
     shard::{ShardHeader, ShardId},
@@ -17,34 +17,12 @@ use pacsvault_ports::{
     env::blocking,
     peer::{Class, ErrorCode, GetShard, PeerExt, PutShard, RequestError},
 };
-use parking_lot::Mutex;
 
 use crate::node::Node;
 
 /// The number of sources that are read concurrently. Their copies then share syncs.
 const CONCURRENT_READS_MAX: usize = 32;
-/// A typical cluster runs this many packers and verifiers. A shard usually has at most 4 MiB.
-const RECENT_JOINS_MAX: usize = 6;
 const COPY_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The latest concatenations that have not been stored, by digest. A packer stores one with its next
-/// request. Only that request uses them, so a verifier gets an independent result.
-#[derive(Default)]
-pub(crate) struct RecentJoins(Mutex<VecDeque<(Digest, Bytes)>>);
-
-impl RecentJoins {
-    fn insert(&self, digest: Digest, data: Bytes) {
-        let mut joins = self.0.lock();
-        joins.truncate(RECENT_JOINS_MAX - 1);
-        joins.push_front((digest, data));
-    }
-
-    fn take(&self, digest: Digest) -> Option<(Digest, Bytes)> {
-        let mut joins = self.0.lock();
-        let position = joins.iter().position(|join| join.0 == digest)?;
-        joins.remove(position)
-    }
-}
 
 /// Joins the pieces. The result is durable if the request has a destination.
 pub(crate) async fn join_shards(

@@ -38,6 +38,7 @@ pub mod loopback;
 mod membership;
 mod node;
 mod queries;
+mod recent_joins;
 mod redundancy;
 mod released;
 mod rewrite;
