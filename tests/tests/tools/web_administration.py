@@ -283,6 +283,8 @@ def delete_and_restore_a_study(page):
 def place_and_release_a_hold(page):
     page.open_study(ANNA_STUDY)
     page.change("Hold", name="case-17")
+    page.wait_for("!document.querySelector('#dialog form')")
+    assert page.evaluate("document.activeElement.innerText") == "Hold"
     page.request_plan("Delete")
     page.press("#confirm", "Enter")
     page.wait_for_text("case-17", "#dialog-error")

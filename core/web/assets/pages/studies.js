@@ -17,11 +17,12 @@ import { showMessage } from "../viewer/viewport.js";
 async function openStudy(uid, selected) {
   const signal = beginStudy();
   byId("durability").textContent = "";
-  render(null, byId("study-actions"));
+  const isValid = /^[\d.]+$/.test(uid);
+  // The buttons are updated in place, so that one keeps the focus when its change reloads the study.
+  render(isValid ? renderStudyActions(uid) : null, byId("study-actions"));
   showBanner(selected ?? null);
   try {
-    if (!/^[\d.]+$/.test(uid)) throw new Error("The address has no valid Study Instance UID.");
-    render(renderStudyActions(uid), byId("study-actions"));
+    if (!isValid) throw new Error("The address has no valid Study Instance UID.");
     const path = `/dicom-web/studies/${uid}`;
     const { datasets, warnings } = await fetchDatasets(`${path}/series`, signal);
     warnings.forEach((warning) => addWarning(`List of series: ${warning}.`));
