@@ -8,7 +8,7 @@ use pacsvault_catalog::{objects, rejections};
 use pacsvault_chaos::{
     checks::workload::Workload,
     clients::Client,
-    cluster::{Cluster, StopMode},
+    cluster::{Cluster, StopMode, supervisor::Supervisor},
     exec::ProcessId,
     keys::CURRENT_GENERATION,
     scenario::{Scenario, overrides::Overrides, study_of},
@@ -203,6 +203,9 @@ impl Test {
             }
             Operation::Rewind => {
                 rewind_cluster(cluster, point).expect("the rewind succeeds");
+                // A node can exit to discard its log, and relies on its service manager to restart it.
+                let supervisor = Box::pin(Supervisor::new(cluster).run());
+                cluster.sim.spawn(ProcessId::HARNESS, supervisor);
                 cluster.sim.wait(REACTION_TIME).await;
                 replay_writes(cluster).await;
             }
