@@ -14,7 +14,10 @@ use pacsvault_model::{
     shard::ShardId,
 };
 
-use super::requests::{RequiredDurability, accepts_write};
+use super::{
+    packing::wait_for_packing,
+    requests::{RequiredDurability, accepts_write},
+};
 use crate::{
     checks::{
         durability::check_full_redundancy,
@@ -103,6 +106,8 @@ pub(super) async fn run_trial(workload: &Arc<Workload>, rng: &mut SimRng) {
         {
             workload.report_violation("the healed cluster accepts no write after a clock jump");
         }
+        // Packing that write makes orphans of it and of the pack that it is merged with.
+        wait_for_packing(workload).await;
         cluster.sim.wait(collection_time).await;
         let Some(now) = cluster
             .newest_replica()
