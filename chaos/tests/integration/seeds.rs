@@ -19,8 +19,9 @@ use crate::support::{is_full_run, run_passing_seed, seed_count};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Seeds that found a defect in the product. Add a seed here when you fix what it found.
-const REGRESSION_SEEDS: [u64; 3] = [
+const REGRESSION_SEEDS: [u64; 4] = [
     145,        // With pipelined appends, a node received its snapshot too late.
+    433,        // Verification kept waiting for a node that was known to be lost.
     570,        // A voter did not know the membership that included the only viable candidate.
     20_270_124, // A retried commit was acknowledged just after its volume had been fenced.
 ];

@@ -115,6 +115,13 @@ async fn read_back_shards(
     {
         // The catalog checks the durability target without the other shards.
         if record.persisted & (1 << shard) != 0 {
+            if !layout.is_available(*volume) {
+                // A request could only time out, and would delay the verification of other writes.
+                let message = format!("cannot read back a shard: volume {volume} is unavailable");
+                return Err(
+                    RequestError::new(Class::Retry, ErrorCode::NodeUnreachable, message).into(),
+                );
+            }
             reads.push(ShardRead {
                 verification: Verification::Deferred,
                 ..ShardRead::full(committed, stripe, ShardIndex(shard), *volume)

@@ -105,7 +105,11 @@ impl JoinedStripe<'_> {
         record: &StripeRecord,
         excerpts: &mut StoredExcerpts,
     ) -> bool {
-        if !self.consists_of_rows(pack.code) || record.persisted != all_shards(pack.code) {
+        let mut volumes = record.placement.iter();
+        if !self.consists_of_rows(pack.code)
+            || record.persisted != all_shards(pack.code)
+            || !volumes.all(|volume| layout.is_available(*volume))
+        {
             return false;
         }
         let mut requests = self.requests(&record.placement);

@@ -1,6 +1,8 @@
 //! Tests of the verifier against a packer that has the keys and stores whatever it wants.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use pacsvault_coordinator::{
     pack::VerifyError,
@@ -9,8 +11,9 @@ use pacsvault_coordinator::{
 use pacsvault_keys::{ExtentKey, Keys, WriteEncryptor, pack as pack_keys};
 use pacsvault_model::{
     codec::Coder,
-    ids::{Digest, ShardIndex, StripeIndex},
+    ids::{Digest, NodeId, ShardIndex, StripeIndex},
     interleave::{deinterleave, interleave},
+    layout::{Layout, NodeState},
     shard::{ShardId, build_headers},
 };
 use pacsvault_ports::peer::ErrorCode;
@@ -277,6 +280,22 @@ async fn verification_is_postponed_while_a_node_is_down() {
     );
     study.cluster.state().stopped_nodes.clear();
     study.verify().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn verification_does_not_wait_for_a_node_that_is_marked_down() {
+    let mut study = PackedStudy::new(&[content(100)], |_| {}).await;
+    let mut layout = Layout::clone(&study.cluster.layout);
+    layout.nodes.get_mut(&NodeId(3)).unwrap().state = NodeState::Down;
+    study.cluster.state().black_holed_nodes.insert(3);
+    study.cluster.state().partitioned_nodes =
+        (1..=6).map(|node| (node, layout.clone().into())).collect();
+    study.coordinator = study.cluster.coordinator(|_| {});
+    let result = tokio::time::timeout(Duration::from_secs(1), study.verify()).await;
+    assert!(
+        matches!(result, Ok(Err(VerifyError::Unavailable(_)))),
+        "{result:?}"
+    );
 }
 
 #[tokio::test]
