@@ -207,6 +207,7 @@ impl Test {
                 let supervisor = Box::pin(Supervisor::new(cluster).run());
                 cluster.sim.spawn(ProcessId::HARNESS, supervisor);
                 cluster.sim.wait(REACTION_TIME).await;
+                assert_eq!(self.committed_count(), 0);
                 replay_writes(cluster).await;
             }
         }

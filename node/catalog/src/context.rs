@@ -61,6 +61,8 @@ pub(crate) struct CommandContext<'a> {
     pub open_pack: Option<OpenPackId>,
     /// Set if the command commits a member of that pack. See `crate::open_packs::Member::unreachable`.
     pub member_unreachable: Option<u32>,
+    /// Set if a rewind to this time has undone that member, which must then be listed for review.
+    pub member_rewound_to: Option<WallMillis>,
 }
 
 impl<'a> CommandContext<'a> {
@@ -76,6 +78,7 @@ impl<'a> CommandContext<'a> {
             is_replay: false,
             open_pack: None,
             member_unreachable: None,
+            member_rewound_to: None,
         }
     }
 

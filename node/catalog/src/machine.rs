@@ -392,9 +392,10 @@ impl Machine {
             } => lease::grant(&mut txn?, *node, *process_started_at, *duration_ms),
             Command::EndLease(expected) => lease::end(&mut txn?, *expected),
             Command::CompareDigest { index, digest } => compare_digest(overlay, *index, *digest),
-            Command::Commit(record) => {
-                commit::commit(&mut txn?, versions, cluster.durability(), record)
-            }
+            Command::Commit(record) => match context.member_rewound_to {
+                Some(rewound_to) => Ok(open_packs::list_member(&mut txn?, record, rewound_to)?),
+                None => commit::commit(&mut txn?, versions, cluster.durability(), record),
+            },
             Command::OpenPack(command) => match command.as_ref() {
                 OpenPackCommand::Open(opening) => {
                     let packs = &mut versions.open_packs;

@@ -9,13 +9,14 @@ use std::sync::Arc;
 
 use pacsvault_model::{
     catalog::{
-        CommitRecord, Error, Outcome, Rejection, View,
+        Command, CommitRecord, Error, Outcome, Rejection, View,
         open_pack::{OpenPack, OpenPackId, Opening, RESERVED_BYTES},
         structure::check_structure,
     },
-    ids::{ObjectKey, ObjectScope, WriteId},
+    ids::{ObjectKey, ObjectScope, WallMillis, WriteId},
     layout::VolumeState,
     origin::Principal,
+    wire::v1::{self, ReviewKind},
 };
 
 use crate::{
@@ -26,7 +27,9 @@ use crate::{
     instance_uids::{self, Claim},
     key_rotation, keys,
     objects::read_object,
-    rejections, review, storage_quota,
+    rejections, review,
+    state::state,
+    storage_quota,
     txn::Txn,
     validation::check_write_window,
     versions::open_pack_table::{OpenPackTable, is_writer},
@@ -35,6 +38,9 @@ use crate::{
 
 /// The most packs that can be open at a time. Further studies are written without a pack.
 const OPEN_PACKS_MAX: usize = 512;
+
+/// The version number of every member, whose key must be unused.
+pub(crate) const MEMBER_VERSION: u32 = 1;
 
 /// Returns whether the instance `key` can be a member of a pack that is open now: neither its key nor
 /// its SOP Instance UID has been used in the study.
@@ -104,6 +110,7 @@ pub(crate) fn open(
         member_count: 0,
         reserved_bytes: RESERVED_BYTES,
         is_sealed: false,
+        rewound_to: None,
     };
     packs.put(txn.overlay, pack);
     Ok(Outcome::Opened(txn.context.index))
@@ -120,6 +127,37 @@ pub(crate) fn close(
         return Err(Rejection::Changed(format!("pack {id}")).into());
     }
     packs.remove(txn.overlay, &pack);
+    Ok(Outcome::Done)
+}
+
+/// Lists a member of a pack that was open when the cluster was rewound. The members that are recovered
+/// together share an item.
+pub(crate) fn list_member(
+    txn: &mut Txn<'_, '_>,
+    commit: &CommitRecord,
+    rewound_to: WallMillis,
+) -> Result<Outcome, Error> {
+    if !is_uncommitted(txn.overlay, commit.write_id)? {
+        return Ok(Outcome::Done);
+    }
+    let mut new = v1::ReviewItem {
+        kind: ReviewKind::Write.into(),
+        scope: ObjectScope::containing(&commit.key).to_string(),
+        origin: Some((&txn.context.origin.without_source()).into()),
+        actor: txn.context.origin.sender(),
+        time_millis: txn.context.time.0,
+        rewound_to_millis: rewound_to.0,
+        ..v1::ReviewItem::default()
+    };
+    let last = review::item(txn.overlay, state(txn.overlay)?.last_review_item)?;
+    match last.filter(|last| {
+        (&last.scope, &last.origin, last.time_millis) == (&new.scope, &new.origin, new.time_millis)
+    }) {
+        Some(last) => new = last,
+        None => review::insert(txn.overlay, &mut new)?,
+    }
+    let command = Command::Commit(commit.clone().into());
+    review::add_command(txn.overlay, &mut new, Some(command), MEMBER_VERSION);
     Ok(Outcome::Done)
 }
 
@@ -172,6 +210,7 @@ impl Member {
             origin: &self.pack.origin,
             open_pack: Some(self.pack.opening.id),
             member_unreachable: Some(self.unreachable),
+            member_rewound_to: self.pack.rewound_to,
             forbids_replacement: true,
             ..context
         }

@@ -14,13 +14,13 @@
 //!   found missing therefore was not acknowledged and never will be. This does not depend on clocks.
 //! - While a pack is open, only its writer adds instances to its study, and no command changes which
 //!   instances the study accepts. Nothing can therefore conflict with an acknowledged member.
-//! - A pack is closed only after every acknowledged member has been committed.
+//! - A pack is closed only after every acknowledged member has been committed or listed for review.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use crate::{
     catalog::record::CommitRecord,
-    ids::{LogIndex, ObjectScope, VolumeId, WriteId},
+    ids::{LogIndex, ObjectScope, VolumeId, WallMillis, WriteId},
     origin::Origin,
 };
 
@@ -103,6 +103,8 @@ pub struct OpenPack {
     pub reserved_bytes: u64,
     /// Whether a request waits for the leader to recover the pack.
     pub is_sealed: bool,
+    /// The point of the rewind that has carried the pack over. Its members then enter the review list.
+    pub rewound_to: Option<WallMillis>,
 }
 
 impl OpenPack {

@@ -5,7 +5,7 @@ use v1::open_pack_command::Kind;
 use super::{InvalidField, Parsed, copy_bytes, parse, parse_fixed, parse_text, required, v1};
 use crate::{
     catalog::open_pack::{OpenPack, OpenPackCommand, OpenPackId, Opening},
-    ids::LogIndex,
+    ids::{LogIndex, WallMillis},
 };
 
 pub(super) fn parse_id(bytes: &[u8]) -> Parsed<OpenPackId> {
@@ -42,6 +42,7 @@ impl From<&OpenPack> for v1::OpenPackRecord {
             member_count: pack.member_count,
             reserved_bytes: pack.reserved_bytes,
             sealed: pack.is_sealed,
+            rewound_to_millis: pack.rewound_to.map(|time| time.0),
         }
     }
 }
@@ -56,6 +57,7 @@ impl TryFrom<v1::OpenPackRecord> for OpenPack {
             member_count: message.member_count,
             reserved_bytes: message.reserved_bytes,
             is_sealed: message.sealed,
+            rewound_to: message.rewound_to_millis.map(WallMillis),
         })
     }
 }

@@ -34,8 +34,8 @@ use pacsvault_model::{
 };
 
 use crate::{
-    access, keys, machine::Executed, objects, overlay::Overlay, patients,
-    pending_packs::pending_pack, review, shares,
+    access, keys, machine::Executed, objects, open_packs::MEMBER_VERSION, overlay::Overlay,
+    patients, pending_packs::pending_pack, review, shares,
 };
 
 /// The most commands in one item, all of which are replayed in one log entry.
@@ -238,12 +238,13 @@ impl Listing {
         executed: &Executed,
         mut command: Command,
     ) -> Result<(), Error> {
-        let (Some(commit), Outcome::Committed { version, .. }) =
-            (review::write_of(&mut command), &executed.outcome)
-        else {
+        let Some(commit) = review::write_of(&mut command) else {
             return Ok(());
         };
-        let is_duplicate = version.commit.write_id != commit.write_id;
+        let is_duplicate = matches!(
+            &executed.outcome,
+            Outcome::Committed { version, .. } if version.commit.write_id != commit.write_id
+        );
         if is_duplicate || is_disposable(&commit.media_type) || is_known(overlay, commit.write_id)?
         {
             return Ok(());
@@ -486,6 +487,9 @@ impl Listing {
         self.listed.entry(key).or_default().push(item.id);
         let version = if let Outcome::Committed { version, .. } = &executed.outcome {
             version.version.0
+        } else if matches!(executed.command, Command::Commit(_)) {
+            // An earlier rewind has listed this member of an open pack.
+            MEMBER_VERSION
         } else {
             0
         };

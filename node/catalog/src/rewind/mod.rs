@@ -6,9 +6,7 @@
 //!
 //! # Invariants
 //!
-//! - The later history is not trusted. None of its commands takes effect without a review. The
-//!   exception is a pack that is open at its end, because no command lists its last members. It is
-//!   recovered unless its writer is blocked.
+//! - The later history is not trusted. None of its commands takes effect without a review.
 //! - A later audit record keeps its number and its bytes, so that signed checkpoints stay valid. The
 //!   exception is a record that follows a forged audit log, which is renumbered.
 
@@ -275,8 +273,8 @@ impl Rewind {
     }
 }
 
-/// Replaces the packs that were open at the point with those that are open in `later`. The members of
-/// all other packs have been committed, so they are in the review list.
+/// Replaces the packs that were open at the point with those that are open in `later`. No command names
+/// their last members, so the leader must recover them before they can enter the review list.
 fn carry_over_open_packs(
     machine: &mut Machine,
     overlay: &mut Overlay<'_>,
@@ -285,20 +283,13 @@ fn carry_over_open_packs(
     for pack in machine.open_packs().values() {
         machine.versions.open_packs.remove(overlay, pack);
     }
-    let policy = machine.policy();
     for pack in OpenPackTable::load(later)?.all().values() {
-        let Origin {
-            principal,
-            on_behalf_of,
-            ..
-        } = &pack.origin;
-        if !policy.is_blocked(&principal.to_string()) && !policy.is_blocked(on_behalf_of) {
-            let sealed = OpenPack {
-                is_sealed: true,
-                ..OpenPack::clone(pack)
-            };
-            machine.versions.open_packs.put(overlay, sealed);
-        }
+        let sealed = OpenPack {
+            is_sealed: true,
+            rewound_to: Some(machine.time()),
+            ..OpenPack::clone(pack)
+        };
+        machine.versions.open_packs.put(overlay, sealed);
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use pacsvault_catalog::{
-    Overlay, Survivors, approval, audit, erasure, jobs, objects, open_packs, review,
+    Overlay, Survivors, approval, audit, erasure, jobs, objects, review,
     rewind::{self, RecentShards, Restart, Rewind},
 };
 use pacsvault_model::{
@@ -220,22 +220,25 @@ fn audit_lines(replica: &Replica) -> Vec<String> {
 }
 
 #[test]
-fn pack_that_is_open_at_the_end_is_recovered() {
-    let later = vec![open_pack(&instance(1)), commit_member(&instance(1), 0)];
-    let listed_member = pack_id().member(0);
-    let (mut replica, _) = rewind_to(archive(), &[entry(START + 1, later)], &[listed_member]);
-    replica.reload();
-    assert!(
-        replica
-            .machine
-            .open_packs()
-            .values()
-            .next()
-            .unwrap()
-            .is_sealed
-    );
-    assert_eq!(listed(&replica), [(ReviewKind::Write, 1)]);
-    assert!(!open_packs::is_uncommitted(&replica.state, listed_member).unwrap());
+fn members_of_a_pack_that_is_open_at_the_end_are_listed() {
+    let member = |number: u8| commit_member(&instance(u64::from(number) + 1), number);
+    let found = [0, 1, 2].map(|number| pack_id().member(number));
+    let later = [entry(START + 1, vec![open_pack(&instance(1)), member(0)])];
+    let (mut replica, _) = rewind_to(archive(), &later, &found);
+    let packs = replica.machine.open_packs();
+    assert!(packs[&study()].is_sealed);
+    let after_rewind = copy_of(&replica);
+
+    let recovery = vec![member(0), member(1), member(2), member(2)];
+    replica.apply(START + 20, recovery.clone());
+    let writes = [(ReviewKind::Write, 1), (ReviewKind::Write, 2)];
+    assert_eq!(listed(&replica), writes);
+    assert_eq!(objects::object_count(&replica.state, &study()).unwrap(), 1);
+
+    let recovery = [entry(START + 20, recovery)];
+    let segments = vec![(archive(), &later[..]), (after_rewind, &recovery[..])];
+    let (rewound_again, _) = rewind_over(archive(), segments, &found);
+    assert_eq!(listed(&rewound_again), writes);
 }
 
 #[test]
