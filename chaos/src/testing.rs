@@ -1,6 +1,6 @@
 //! Fixtures shared by the unit tests of several checks.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use pacsvault_model::{
     catalog::{CommitRecord, CommittedVersion, StripeRecord, command::Deletion},
@@ -77,10 +77,10 @@ pub(crate) fn record(number: u8, version: u32, content: &[u8]) -> CommittedVersi
         highest_version: None,
         settings: pacsvault_model::wire::v1::VersionSettings::default(),
         relocations: BTreeMap::new(),
-        details: Some(Details {
+        details: Some(Arc::new(Details {
             digest: Digest::of(content),
             document: None,
             attributes: Vec::new(),
-        }),
+        })),
     }
 }

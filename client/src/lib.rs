@@ -78,7 +78,6 @@ mod connection;
 pub mod correction;
 mod credentials;
 pub mod curation;
-pub mod excerpts;
 pub mod feed;
 pub mod formats;
 pub mod gateway;

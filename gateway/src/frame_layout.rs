@@ -9,6 +9,9 @@
 //!   is requested separately.
 //! - A layout is derived from untrusted input, so no content causes a panic.
 
+use std::ops::Range;
+
+use bytes::Bytes;
 use pacsvault_dicom::{
     json::stream::HeaderEncoder,
     parser::{events::ElementLocation, fragments::FragmentScanner},
@@ -73,6 +76,18 @@ impl FrameLayout {
         fragments.iter().map(|fragment| (fragment.1, fragment.2))
     }
 
+    /// Returns the range of the file that contains the frame with the zero-based `index`.
+    pub fn file_range(&self, index: u64) -> Option<Range<u64>> {
+        if let Self::Native(frames) = self {
+            let (offset, length) = frames.frame(index).byte_range();
+            let start = frames.offset.saturating_add(offset);
+            return Some(start..start.saturating_add(length));
+        }
+        let (start, _) = self.fragments(index).next()?;
+        let (offset, length) = self.fragments(index).last()?;
+        Some(start..offset.saturating_add(length))
+    }
+
     /// Returns the stored size of the frame with the zero-based `index`.
     pub fn frame_bytes(&self, index: u64) -> u64 {
         if let Self::Native(frames) = self {
@@ -112,7 +127,11 @@ impl NativeFrame {
 
     /// Turns the bytes of [`NativeFrame::byte_range`] into the frame: moves its first pixel to the
     /// lowest bit of the first byte, and removes the pixels of the adjacent frames.
-    pub fn extract(self, bytes: &mut Vec<u8>) {
+    pub fn extract(self, bytes: Bytes) -> Bytes {
+        if self.bit_count.is_multiple_of(8) {
+            return bytes;
+        }
+        let mut bytes = Vec::from(bytes);
         let shift = self.first_bit % 8;
         if shift > 0 {
             for index in 0..bytes.len() {
@@ -124,6 +143,7 @@ impl NativeFrame {
         if let Some(last) = bytes.last_mut() {
             *last &= u8::MAX >> ((8 - self.bit_count % 8) % 8);
         }
+        bytes.into()
     }
 }
 
@@ -232,8 +252,8 @@ mod tests {
                     bit_count: frame_bits,
                 };
                 let (offset, length) = frame.byte_range();
-                let mut bytes = pixel_data[index(offset)..index(offset + length)].to_vec();
-                frame.extract(&mut bytes);
+                let bytes = pixel_data[index(offset)..index(offset + length)].to_vec();
+                let bytes = frame.extract(bytes.into());
                 assert_eq!(
                     bytes,
                     pack(expected),

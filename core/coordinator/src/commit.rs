@@ -331,10 +331,13 @@ impl Committer {
     }
 
     /// Returns the decrypted metadata of a version.
-    pub(crate) fn details(&self, committed: &CommittedVersion) -> Result<Details, RequestError> {
+    pub(crate) fn details(
+        &self,
+        committed: &CommittedVersion,
+    ) -> Result<Arc<Details>, RequestError> {
         match &committed.details {
             Some(details) => Ok(details.clone()),
-            None => Ok(self.keyring()?.decrypt_details(&committed.commit)?),
+            None => Ok(self.keyring()?.decrypt_details(&committed.commit)?.into()),
         }
     }
 
@@ -354,7 +357,7 @@ impl Committer {
         committed: &CommittedVersion,
         layout: &Layout,
     ) -> Result<(Receipt, Vec<u8>), RequestError> {
-        self.sign_receipt(Receipt::new(committed, &self.details(committed)?, layout))
+        self.sign_receipt(Receipt::new(committed, &*self.details(committed)?, layout))
     }
 
     /// Sets the signer of `receipt` and signs it. Returns the receipt and the signed receipt file.

@@ -38,12 +38,13 @@ impl Compressor {
         self.encoder.push(content, output);
     }
 
-    /// Drops the excerpt once it occupies `bytes_max`.
-    pub fn limit_excerpts(&mut self, bytes_max: usize) {
-        if self.selector.memory_bytes() >= bytes_max {
-            self.selector = ExcerptSelector::new();
-            self.omits_excerpts = true;
-        }
+    pub fn excerpt_bytes(&self) -> usize {
+        self.selector.memory_bytes()
+    }
+
+    pub fn omit_excerpts(&mut self) {
+        self.selector = ExcerptSelector::new();
+        self.omits_excerpts = true;
     }
 
     pub fn omits_excerpts(&self) -> bool {

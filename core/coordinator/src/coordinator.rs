@@ -652,7 +652,7 @@ fn with_decrypted_details(
         let log_error = |error: &pacsvault_keys::Error| {
             tracing::warn!(instance = %committed.commit.write_id, %error, "cannot decrypt object metadata");
         };
-        details.inspect_err(log_error).ok()
+        details.inspect_err(log_error).ok().map(Arc::new)
     });
     Ok(committed)
 }

@@ -265,7 +265,7 @@ impl Download {
             && (new.write_id != old.write_id || new.extent != old.extent)
         {
             let keyring = self.source.cluster.options.keys.for_read()?;
-            current.details = Some(keyring.decrypt_details(&current.commit)?);
+            current.details = Some(keyring.decrypt_details(&current.commit)?.into());
             self.source.encrypted = Some(Encrypted::extent(&keyring, &current.commit)?);
         } else {
             current.details = self.source.committed.details.clone();

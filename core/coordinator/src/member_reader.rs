@@ -15,7 +15,7 @@ use crate::{
     decrypt::FRAME_CONTENT_BYTES,
     fetch::FetchError,
     memory::{PIECE_BYTES_MAX, to_usize},
-    pack_format::{MemberDecoder, MemberRead},
+    pack_format::{BLOCK_BYTES, MemberDecoder, MemberRead},
     stripe_part::PartFetch,
     stripe_reader::{StripeReader, StripeSource},
     table_cache::TableKey,
@@ -78,13 +78,10 @@ impl MemberReader {
     /// Decodes up to one piece of the blocks that have arrived. That is too little work to justify
     /// a handoff to another thread.
     fn decode(&mut self) -> Result<Vec<u8>, crate::pack_format::Error> {
-        let mut blocks = Vec::new();
-        while blocks.len() < PIECE_BYTES_MAX / crate::pack_format::BLOCK_BYTES
-            && let Some(block) = self.decoder.pop()?
-        {
-            blocks.push(block);
-        }
-        Ok(blocks.concat())
+        let remaining_bytes = to_usize(self.decoder.remaining_bytes());
+        let mut piece = Vec::with_capacity(remaining_bytes.min(PIECE_BYTES_MAX));
+        while piece.len() + BLOCK_BYTES <= PIECE_BYTES_MAX && self.decoder.pop(&mut piece)? {}
+        Ok(piece)
     }
 }
 

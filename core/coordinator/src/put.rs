@@ -29,7 +29,9 @@ use crate::{
     commit::{Committer, CompletedWrite},
     compressor::{BATCH_BYTES, Compressed, Compressor},
     encrypt::{ExtentEncryptor, encrypt_excerpts, excerpt_stripe},
-    memory::{ParkedHandle, PartialStripe, WriteReservation, buffer_capacity, to_usize},
+    memory::{
+        ParkedHandle, PartialStripe, ReadReservation, WriteReservation, buffer_capacity, to_usize,
+    },
     open_packs::{PackWriters, Slot},
     operations::Operation,
     pack_format::{BLOCK_BYTES, ExcerptWriter, extent_bytes_max},
@@ -37,9 +39,9 @@ use crate::{
     stripe_writer::{StoredStripe, StripePlan, StripeWriter, compute, too_large_error},
 };
 
-/// The excerpts of an upload are outside the memory budget. An object that needs more stays loose,
-/// and gets its excerpts when it is packed.
-const EXCERPT_MEMORY_BYTES_MAX: usize = 256 << 10;
+/// The excerpts of an upload can use this much memory outside the budget, and reserve more in steps
+/// of this size.
+const EXCERPT_STEP_BYTES: usize = 256 << 10;
 
 /// A partial stripe becomes evictable if its writer sends nothing for this long.
 const WRITER_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -65,6 +67,7 @@ struct Output {
     cluster: Arc<Cluster>,
     encryptor: WriteEncryptor,
     compressor: Box<Compressor>,
+    excerpt_memory: Vec<ReadReservation>,
     extent: ExtentEncryptor,
     stripes: StripeWriter,
     partial: PartialStripe,
@@ -321,6 +324,7 @@ impl Upload {
             cluster: cluster.clone(),
             encryptor,
             compressor: Box::default(),
+            excerpt_memory: Vec::new(),
             extent: ExtentEncryptor::default(),
             stripe_bytes_max: stripes.capacity().min(to_usize(extent_bytes_max)),
             stripes,
@@ -346,13 +350,30 @@ impl Output {
             (self.compressor, self.partial.content) =
                 compute(&self.cluster, batch.len(), move || {
                     compressor.push(&batch, &mut content);
-                    compressor.limit_excerpts(EXCERPT_MEMORY_BYTES_MAX);
                     (compressor, content)
                 })
                 .await?;
+            self.reserve_excerpt_memory();
             self.send_full_stripes().await?;
         }
         Ok(())
+    }
+
+    /// The excerpts of a slide can take megabytes, and stay until the upload ends. They use the memory
+    /// for prefetching, for which no transfer waits. If that is short, the object stays loose, and gets
+    /// its excerpts when it is packed.
+    fn reserve_excerpt_memory(&mut self) {
+        while self.excerpt_memory.len() < self.compressor.excerpt_bytes() / EXCERPT_STEP_BYTES {
+            let Some(step) = self
+                .cluster
+                .memory
+                .try_reserve_read(EXCERPT_STEP_BYTES as u64)
+            else {
+                self.excerpt_memory.clear();
+                return self.compressor.omit_excerpts();
+            };
+            self.excerpt_memory.push(step);
+        }
     }
 
     /// Sends every stripe that more plaintext follows. The last stripe has a different encryption

@@ -284,8 +284,7 @@ impl StripeReader {
     }
 
     fn prefetch(&mut self) {
-        let window = self.cluster.transfer_window();
-        while self.prefetched.len() < window {
+        while !self.pending.is_empty() && self.prefetched.len() < self.cluster.transfer_window() {
             let Some(part) = self.next_part() else { return };
             let Some(reservation) = self
                 .cluster

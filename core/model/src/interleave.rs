@@ -14,6 +14,9 @@ use std::ops::Range;
 
 use crate::layout::profile::Code;
 
+/// The number of rows that are interleaved at a time, so that they stay in the CPU cache.
+const BLOCK_ROWS: usize = 4 << 10;
+
 /// Returns the byte range that must be read from each shard to obtain `range` of a stripe.
 pub fn columns(code: Code, range: &Range<u64>) -> Range<u64> {
     let row_bytes = code.data() as u64;
@@ -75,20 +78,23 @@ pub fn interleave(code: Code, stripe: &[u8]) -> Vec<u8> {
     let row_bytes = code.data();
     let shard_bytes = stripe.len().div_ceil(row_bytes).max(1);
     let mut shards = vec![0; shard_bytes * row_bytes];
-    let rows = stripe.chunks_exact(row_bytes);
-    for (index, shard) in shards.chunks_exact_mut(shard_bytes).enumerate() {
-        if row_bytes == 4 {
-            // The compiler vectorizes a shift, but not an index.
-            for (byte, row) in shard.iter_mut().zip(stripe.as_chunks().0) {
-                *byte = (u32::from_le_bytes(*row) >> (8 * index)).to_le_bytes()[0];
+    for (block_index, block) in stripe.chunks(BLOCK_ROWS * row_bytes).enumerate() {
+        let rows = block.chunks_exact(row_bytes);
+        for (index, shard) in shards.chunks_exact_mut(shard_bytes).enumerate() {
+            let bytes = shard[block_index * BLOCK_ROWS..].iter_mut();
+            if row_bytes == 4 {
+                // The compiler vectorizes a shift, but not an index.
+                for (byte, row) in bytes.zip(block.as_chunks().0) {
+                    *byte = (u32::from_le_bytes(*row) >> (8 * index)).to_le_bytes()[0];
+                }
+            } else {
+                for (byte, row) in bytes.zip(rows.clone()) {
+                    *byte = row[index];
+                }
             }
-        } else {
-            for (byte, row) in shard.iter_mut().zip(rows.clone()) {
-                *byte = row[index];
+            if let Some(byte) = rows.remainder().get(index) {
+                shard[shard_bytes - 1] = *byte;
             }
-        }
-        if let Some(byte) = rows.remainder().get(index) {
-            shard[shard_bytes - 1] = *byte;
         }
     }
     shards
@@ -111,7 +117,7 @@ mod tests {
         #[test]
         fn range_is_gathered_from_about_its_length(
             data_shards in 1..10_u8,
-            stripe in vec(any::<u8>(), 1..600),
+            stripe in prop_oneof![vec(any::<u8>(), 1..600), vec(any::<u8>(), 1..5 * BLOCK_ROWS)],
             first in any::<usize>(),
             second in any::<usize>(),
         ) {

@@ -270,6 +270,7 @@ impl From<&StudyView> for v1::StudyView {
             hidden_instances: view.hidden.iter().map(Uid::to_string).collect(),
             withholds_original_values: view.withholds_original_values,
             covered_index: 0,
+            changed_index: 0,
             open_conflicts: view
                 .open_conflicts
                 .iter()

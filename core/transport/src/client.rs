@@ -40,6 +40,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
+    batching::ReadBatcher,
     call::{FORWARD_TO, HANDLER_TIMEOUT, STALE_SINCE},
     frames::{Frames, Payload, ReadError, read_message},
     limits,
@@ -58,9 +59,42 @@ struct Connections {
     small_shard_sent_at: Mutex<Option<Instant>>,
     /// The round-robin counter for `bulk`.
     next_bulk: AtomicUsize,
+    shard_reads: ReadBatcher,
 }
 
 impl Connections {
+    fn call(
+        &self,
+        peer: Option<NodeName>,
+        request: Request,
+        idle_timeout: Duration,
+    ) -> BoxFuture<'static, Result<Reply, RequestError>> {
+        let is_read_only = request.is_read_only();
+        let (forward_to, request) = match request {
+            Request::Forward { node, request } => (Some(node), *request),
+            request => (None, request),
+        };
+        let (method, payload) = match encode_request(request) {
+            Ok(encoded) => encoded,
+            Err(error) => return Box::pin(std::future::ready(Err(error))),
+        };
+        let link = self.link_for(method, payload.message_bytes()).clone();
+        let response = call_until_stalled(link, method, payload, forward_to, idle_timeout);
+        let response = async move {
+            response.await.map_err(|error| {
+                if is_read_only {
+                    reclassify_read_error(error)
+                } else {
+                    error
+                }
+            })
+        };
+        match peer {
+            Some(peer) => Box::pin(record_peer_metrics(peer, method, response)),
+            None => Box::pin(response),
+        }
+    }
+
     fn link_for(&self, method: Method, message_bytes: usize) -> &Arc<Link> {
         if method == Method::PutShard && message_bytes <= limits::SERIES_MESSAGE_BYTES_MAX {
             let previous = self.small_shard_sent_at.lock().replace(Instant::now());
@@ -159,6 +193,7 @@ impl TonicPeer {
             series: link(limits::BULK_CONNECT_TIMEOUT, Some("cubic")),
             small_shard_sent_at: Mutex::default(),
             next_bulk: AtomicUsize::new(0),
+            shard_reads: ReadBatcher::default(),
         });
         targets.insert(target.clone(), connections.clone());
         Ok(connections)
@@ -176,46 +211,18 @@ impl Peer for TonicPeer {
         request: Request,
         idle_timeout: Duration,
     ) -> BoxFuture<'static, Result<Reply, RequestError>> {
-        let is_read_only = request.is_read_only();
-        let (forward_to, request) = match request {
-            Request::Forward { node, request } => (Some(node), *request),
-            request => (None, request),
+        let connections = match self.connections(target) {
+            Ok(connections) => connections,
+            Err(error) => return Box::pin(std::future::ready(Err(error))),
         };
-        let prepared = encode_request(request).and_then(|(method, payload)| {
-            if payload.message_bytes() > MESSAGE_BYTES_MAX {
-                let text = format!(
-                    "the message size of {} bytes exceeds the limit of {MESSAGE_BYTES_MAX} bytes",
-                    payload.message_bytes()
-                );
-                return Err(RequestError::new(
-                    Class::Reject,
-                    ErrorCode::RequestTooLarge,
-                    text,
-                ));
-            }
-            let connections = self.connections(target)?;
-            let link = connections.link_for(method, payload.message_bytes());
-            Ok((link.clone(), method, payload))
-        });
-        match prepared {
-            Ok((link, method, payload)) => {
-                let response = call_until_stalled(link, method, payload, forward_to, idle_timeout);
-                let response = async move {
-                    response.await.map_err(|error| {
-                        if is_read_only {
-                            reclassify_read_error(error)
-                        } else {
-                            error
-                        }
-                    })
-                };
-                match target.name.clone() {
-                    Some(peer) => Box::pin(record_peer_metrics(peer, method, response)),
-                    None => Box::pin(response),
-                }
-            }
-            Err(error) => Box::pin(std::future::ready(Err(error))),
-        }
+        let peer = target.name.clone();
+        let Request::GetShard(get) = request else {
+            return connections.call(peer, request, idle_timeout);
+        };
+        Box::pin(async move {
+            let send = |request| connections.call(peer.clone(), request, idle_timeout);
+            connections.shard_reads.read(get, send).await
+        })
     }
 }
 
@@ -230,10 +237,21 @@ pub fn prefetch_addresses(layout: &Layout) {
 }
 
 fn encode_request(request: Request) -> Result<(Method, Payload), RequestError> {
-    let payload = request.encode().ok_or_else(|| {
+    let payload: Payload = request.encode().ok_or_else(|| {
         let text = format!("internal error: {request:?} cannot be sent over the network");
         RequestError::new(Class::Reject, ErrorCode::Unsupported, text)
     })?;
+    if payload.message_bytes() > MESSAGE_BYTES_MAX {
+        let text = format!(
+            "the message size of {} bytes exceeds the limit of {MESSAGE_BYTES_MAX} bytes",
+            payload.message_bytes()
+        );
+        return Err(RequestError::new(
+            Class::Reject,
+            ErrorCode::RequestTooLarge,
+            text,
+        ));
+    }
     Ok((request.method(), payload))
 }
 

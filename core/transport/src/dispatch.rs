@@ -39,8 +39,8 @@ use pacsvault_model::{
 use pacsvault_ports::{
     auth_failures::{self, Interface, Reason},
     peer::{
-        Class, DELEGATED_METHODS, ErrorCode, Lane, Method, Principal, Request, RequestError,
-        Service,
+        Class, DELEGATED_METHODS, ErrorCode, GetShard, Lane, Method, Principal, Request,
+        RequestError, Service,
     },
     trace_context::current_connection,
 };
@@ -50,6 +50,7 @@ use tonic::{Status, service::Routes};
 use tower::ServiceExt;
 
 use crate::{
+    batching,
     call::{
         Call, FORWARD_TO, GRPC_TIMEOUT, HANDLER_TIMEOUT, MeteredRequestBody, MeteredResponseBody,
         STALE_SINCE,
@@ -175,8 +176,10 @@ fn request_bytes_max(method: Method) -> usize {
 /// Returns an upper bound on the payload size of the response. A shard read can include a partial
 /// chunk beyond each end of the requested range.
 fn response_bytes_max(request: &Request) -> usize {
+    let shard_bytes = |get: &GetShard| get.len_bytes.saturating_add(2 * CHUNK_BYTES as u64);
     let requested_bytes = match request {
-        Request::GetShard(get) => get.len_bytes.saturating_add(2 * CHUNK_BYTES as u64),
+        Request::GetShard(get) => shard_bytes(get),
+        Request::GetShards(batch) => batch.0.iter().map(shard_bytes).sum(),
         Request::SnapshotRead(read) => u64::from(read.len_bytes),
         Request::ProbeLink(probe) => probe.response_bytes,
         _ => 0,
@@ -382,7 +385,10 @@ async fn handle_unary(
             },
             None => request,
         };
-        let handler = state.service.handle_remote(caller, Some(key), request);
+        let handler = match request {
+            Request::GetShards(batch) => batching::serve(state.service(), &caller, key, batch),
+            request => state.service.handle_remote(caller, Some(key), request),
+        };
         let reply = with_timeout(handler_timeout, handler).await??;
         drop(request_reservation);
         let payload: Payload = reply.encode();
@@ -511,7 +517,6 @@ mod tests {
         shard::ShardId,
         wire::Proposal,
     };
-    use pacsvault_ports::peer::GetShard;
     use pacsvault_security::Role;
 
     use super::*;

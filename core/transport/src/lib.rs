@@ -17,6 +17,7 @@
 
 mod actor;
 pub mod archive;
+mod batching;
 pub mod call;
 mod caller;
 pub mod client;

@@ -14,12 +14,13 @@ use std::{
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
+use fast_md5::Md5;
 use futures::{
     StreamExt, TryStreamExt,
     stream::{self, BoxStream},
 };
 use pacsvault_client::read::ContentStream;
-use pacsvault_coordinator::PutHeader;
+use pacsvault_coordinator::{Download, PutHeader, ReadSequence};
 use pacsvault_imaging::upload;
 use pacsvault_model::{
     catalog::CommittedVersion,
@@ -32,10 +33,7 @@ use pacsvault_ports::{
     trace_context::TraceContext,
 };
 use s3s::{
-    S3Error, S3ErrorCode, S3Result, TrailingHeaders,
-    checksum::ChecksumHasher,
-    crypto::{Checksum as _, Md5},
-    dto, s3_error,
+    S3Error, S3ErrorCode, S3Result, TrailingHeaders, checksum::ChecksumHasher, dto, s3_error,
 };
 
 use crate::{
@@ -367,12 +365,35 @@ pub fn read(
     let download = coordinator
         .read(version, range.start, Some(range.end - range.start))
         .into_s3()?;
+    Ok(chunks_of(download))
+}
+
+/// Returns a stream of the concatenated `versions`. Each is fetched while the previous one is consumed.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a bucket object is not a DICOM instance"
+)]
+pub fn concatenate(
+    context: &RequestContext,
+    versions: Vec<CommittedVersion>,
+) -> BoxStream<'static, S3Result<Bytes>> {
+    let mut sequence = ReadSequence::new(context.client().coordinator(), versions).peekable();
+    let downloads = std::iter::from_fn(move || {
+        let download = sequence.next()?;
+        // A sequence does not read past a large object by itself.
+        sequence.peek();
+        Some(download.into_s3().map(chunks_of))
+    });
+    stream::iter(downloads).try_flatten().boxed()
+}
+
+fn chunks_of(download: Download) -> BoxStream<'static, S3Result<Bytes>> {
     let mut reader = ContentStream::from(download);
     let trace = TraceContext::current();
     let chunks = stream::poll_fn(move |cx| trace.enter(|| reader.poll_next_unpin(cx)));
-    Ok(chunks
+    chunks
         .map(|chunk| chunk.map_err(read_error).into_s3())
-        .boxed())
+        .boxed()
 }
 
 /// A version that disappears during a read may have been overwritten, so its key can still exist.

@@ -5,12 +5,9 @@
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
+use fast_md5::Md5;
 use http::HeaderMap;
-use s3s::{
-    S3Result,
-    crypto::{Checksum as _, Md5},
-    s3_error,
-};
+use s3s::{S3Result, s3_error};
 
 use crate::metadata::Algorithm;
 

@@ -14,7 +14,7 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use futures::{StreamExt, TryStreamExt, stream};
+use fast_md5::Md5;
 use pacsvault_model::{
     catalog::{
         CommittedVersion,
@@ -29,11 +29,7 @@ use pacsvault_model::{
 use pacsvault_net::budget;
 use pacsvault_ports::trace_context::TraceContext;
 use parking_lot::Mutex;
-use s3s::{
-    S3Error, S3ErrorCode, S3Result,
-    crypto::{Checksum as _, Md5},
-    dto, s3_error,
-};
+use s3s::{S3Error, S3ErrorCode, S3Result, dto, s3_error};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -687,15 +683,8 @@ async fn join_parts(
     .await?;
     let algorithm = spec.algorithm;
     let metadata = multipart_metadata(key, &upload.id, spec, &parts)?;
-    let read_context = context.clone();
-    let read_part = move |(part, _): (CommittedVersion, ObjectMetadata)| {
-        let size_bytes = part.commit.size_bytes;
-        content::read(&read_context, part, 0..size_bytes)
-    };
-    let content = Content::new(
-        stream::iter(parts).map(read_part).try_flatten().boxed(),
-        size_bytes,
-    );
+    let versions = parts.into_iter().map(|(part, _)| part).collect();
+    let content = Content::new(content::concatenate(context, versions), size_bytes);
     let content = Content {
         algorithm,
         checksum: checksum_in!(input)?,

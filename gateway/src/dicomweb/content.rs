@@ -20,7 +20,7 @@ use futures::{
     StreamExt, TryStreamExt, future,
     stream::{self, BoxStream},
 };
-use pacsvault_client::Client;
+use pacsvault_client::{Client, read::ContentStream};
 use pacsvault_dicom::transfer_syntax;
 use pacsvault_model::catalog::CommittedVersion;
 use pacsvault_net::budget::{self, Reservation};
@@ -32,7 +32,7 @@ use super::{
     response::{HttpError, not_modified},
     state::WebState,
 };
-use crate::{inflate::Inflater, instance_index::Entry, retrieval};
+use crate::{inflate::Inflater, instance_index::Entry, retrieval, viewers::Buffer};
 
 /// The most bytes that are inflated or reversed at a time.
 const STEP_BYTES: usize = 128 << 10;
@@ -48,12 +48,20 @@ pub struct Content {
     word_bytes: u8,
 }
 
+/// How the reads of a file are authorized.
+#[derive(Clone)]
+pub enum Access {
+    /// Each read looks up the instance.
+    Lookup,
+    /// The request has been authorized and audited. A part of the file may have been read ahead.
+    Authorized(Option<Buffer>),
+}
+
 #[derive(Clone)]
 struct File {
     client: Client,
     version: Arc<CommittedVersion>,
-    /// The entire file, if it is in memory.
-    buffer: Option<Bytes>,
+    access: Access,
     /// The offset of the data set, if it is deflated.
     deflated_offset: Option<u64>,
 }
@@ -66,7 +74,7 @@ impl Content {
             file: File {
                 client: state.gateway.client.clone(),
                 version: Arc::new(version.clone()),
-                buffer: None,
+                access: Access::Lookup,
                 deflated_offset: None,
             },
             ranges: vec![(0, size_bytes)],
@@ -89,9 +97,8 @@ impl Content {
         content
     }
 
-    /// Takes the bytes from `file` instead of the cluster, if it is present.
-    pub fn with_buffered_file(mut self, file: Option<Bytes>) -> Self {
-        self.file.buffer = file;
+    pub fn with_access(mut self, access: Access) -> Self {
+        self.file.access = access;
         self
     }
 
@@ -116,14 +123,20 @@ impl Content {
         &self,
         offset: u64,
         length: u64,
-    ) -> Result<(Vec<u8>, Reservation), RequestError> {
+    ) -> Result<(Bytes, Reservation), RequestError> {
         let memory = budget::reserve(length).await?;
-        let mut bytes = Vec::with_capacity(usize::try_from(length).unwrap_or(0));
         let mut chunks = self.open_range(offset, length).await?;
+        let first = chunks.try_next().await?.unwrap_or_default();
+        // A buffer that was read ahead has its own reservation, so a part of it need not be copied.
+        if first.len() as u64 == length && matches!(self.file.access, Access::Authorized(Some(_))) {
+            return Ok((first, memory));
+        }
+        let mut bytes = Vec::with_capacity(usize::try_from(length).unwrap_or(0));
+        bytes.extend_from_slice(&first);
         while let Some(chunk) = chunks.try_next().await? {
             bytes.extend_from_slice(&chunk);
         }
-        Ok((bytes, memory))
+        Ok((bytes.into(), memory))
     }
 
     /// Returns the content as `media_type`: in a multipart response if `media` names one, and
@@ -223,12 +236,16 @@ impl File {
         if offset.saturating_add(length) > self.version.commit.size_bytes {
             return Err(truncated());
         }
-        if let Some(file) = self.buffer {
-            return Ok(take_exactly(
-                stream::iter([Ok(file)]).boxed(),
-                offset,
-                length,
-            ));
+        if let Access::Authorized(buffer) = self.access {
+            if let Some(bytes) = buffer.and_then(|buffer| buffer.get(offset, length)) {
+                return Ok(stream::iter([Ok(bytes)]).boxed());
+            }
+            let version = Arc::unwrap_or_clone(self.version);
+            let download = self
+                .client
+                .coordinator()
+                .read(version, offset, Some(length))?;
+            return Ok(ContentStream::from(download).boxed());
         }
         let content = retrieval::open(&self.client, &self.version, offset, Some(length)).await?;
         Ok(content.into_original().boxed())

@@ -1,7 +1,7 @@
 //! WADO-RS: retrieves frames (`SPEC: PS3.18 §10.4.1.1.6`).
 //!
 //! Only the requested frames are read from the cluster, at the positions in the instance index.
-//! The exception is a series of small instances, which [`crate::viewers`] reads ahead.
+//! [`crate::viewers`] reads ahead for a client that steps through a series.
 //! An uncompressed frame is always little endian, and starts at the lowest bit of its first byte.
 
 use std::{io, sync::Arc};
@@ -26,7 +26,7 @@ use super::{
     url::{instance_url, parse_query},
     video,
 };
-use crate::{convert, viewers::VisibleInstance};
+use crate::convert;
 
 /// The maximum number of frames in one request.
 pub const FRAMES_MAX: usize = 10_000;
@@ -66,8 +66,7 @@ pub async fn frames_handler(
     let key = instance_key(&state, &path)?.ok_or_else(no_instances)?;
     let gateway = &state.gateway;
     let instance = gateway.viewers.resolve(&gateway.client, &key).await?;
-    let VisibleInstance { version, file } = instance.ok_or_else(no_instances)?;
-    let image = Image::with_file(state, version, file).await?;
+    let image = Image::for_viewer(state, instance.ok_or_else(no_instances)?, &numbers).await?;
     let media_ranges = accepted_media(&headers, &parse_query(query.as_deref()));
     if video::is_video(&image) {
         video::check_frame_numbers(&numbers)?;

@@ -13,19 +13,18 @@ use pacsvault_model::catalog::CommittedVersion;
 use pacsvault_ports::peer::RequestError;
 
 use super::{
-    content::Content,
+    content::{Access, Content},
     response::{HttpError, conversion_failed},
     state::WebState,
 };
-use crate::{convert, frame_layout::FrameLayout, instance_index::Entry};
+use crate::{convert, frame_layout::FrameLayout, instance_index::Entry, viewers::VisibleInstance};
 
 /// An instance whose frames have been located.
 pub struct Image {
     pub state: WebState,
     pub version: CommittedVersion,
     pub entry: Entry,
-    /// The stored file, if it has been read ahead.
-    file: Option<Bytes>,
+    access: Access,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,28 +36,49 @@ pub enum Coding {
 
 impl Image {
     pub async fn open(state: WebState, version: CommittedVersion) -> Result<Self, RequestError> {
-        Self::with_file(state, version, None).await
+        Ok(Self {
+            entry: state
+                .gateway
+                .index
+                .entry_with_frames(&version, None)
+                .await?,
+            state,
+            version,
+            access: Access::Lookup,
+        })
     }
 
-    pub async fn with_file(
+    /// Opens an instance of which a viewer has requested the frames with the one-based `numbers`.
+    pub async fn for_viewer(
         state: WebState,
-        version: CommittedVersion,
-        file: Option<Bytes>,
+        instance: VisibleInstance,
+        numbers: &[u32],
     ) -> Result<Self, RequestError> {
-        let index = &state.gateway.index;
-        let entry = index.entry_with_frames(&version, file.clone()).await?;
+        let VisibleInstance {
+            version,
+            mut buffer,
+        } = instance;
+        let gateway = &state.gateway;
+        let file = buffer.as_ref().map(|buffer| buffer.bytes.clone());
+        let entry = gateway.index.entry_with_frames(&version, file).await?;
+        if let (None, [number]) = (&buffer, numbers) {
+            buffer = gateway
+                .viewers
+                .frame(&version, &entry, *number as usize - 1)
+                .await;
+        }
         Ok(Self {
             state,
             version,
             entry,
-            file,
+            access: Access::Authorized(buffer),
         })
     }
 
     /// Returns `ranges` of the instance.
     pub fn content(&self, ranges: Vec<(u64, u64)>) -> Content {
         Content::new(&self.state, &self.version, &self.entry, ranges)
-            .with_buffered_file(self.file.clone())
+            .with_access(self.access.clone())
     }
 
     /// Returns the value of the pixel data, if it is uncompressed.
@@ -84,20 +104,19 @@ impl Image {
 
     /// Reads the frame with the zero-based `index`, without decoding it.
     async fn read_frame(&self, index: u32) -> Result<Bytes, RequestError> {
-        let (bytes, memory) = match (&self.entry.frames, self.native_pixel_data()) {
+        match (&self.entry.frames, self.native_pixel_data()) {
             (FrameLayout::Native(frames), Some(pixel_data)) => {
                 let frame = frames.frame(index.into());
                 let (offset, length) = frame.byte_range();
-                let (mut bytes, memory) = pixel_data.read(offset, length).await?;
-                frame.extract(&mut bytes);
-                (bytes, memory)
+                let (bytes, memory) = pixel_data.read(offset, length).await?;
+                Ok(memory.attach(frame.extract(bytes)))
             }
             (layout, _) => {
                 let content = self.content(layout.fragments(index.into()).collect());
-                content.read(0, content.length()).await?
+                let (bytes, memory) = content.read(0, content.length()).await?;
+                Ok(memory.attach(bytes))
             }
-        };
-        Ok(memory.attach(bytes.into()))
+        }
     }
 
     /// Prepares the decoder input for the frame with the zero-based `index`: the header and that

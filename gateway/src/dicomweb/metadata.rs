@@ -54,8 +54,8 @@ const BATCH_INSTANCES: usize = 2_000;
 /// needs more than 600 bytes.
 const MEMORY_PER_PARSED_BYTE: u64 = 48;
 
-/// Returns the pieces of a JSON array with the metadata of `instances`, which should be grouped by
-/// series. Those that are permanently unreadable are added to `omissions`. If the response must then
+/// Returns the pieces of a JSON array with the metadata of `instances`.
+/// Those that are permanently unreadable are added to `omissions`. If the response must then
 /// be aborted, the array has no closing bracket.
 pub fn array(
     state: WebState,
@@ -64,19 +64,9 @@ pub fn array(
     base: String,
     omissions: Omissions,
 ) -> BoxStream<'static, Result<Bytes, RequestError>> {
-    let mut batches: Vec<Vec<CommittedVersion>> = Vec::new();
-    for version in instances {
-        let batch = batches.last_mut().filter(|batch| {
-            batch.len() < BATCH_INSTANCES
-                && batch[0].commit.key.series() == version.commit.key.series()
-        });
-        match batch {
-            Some(batch) => batch.push(version),
-            None => batches.push(vec![version]),
-        }
-    }
     let gateway = state.gateway.clone();
-    let entries = stream::iter(batches)
+    let entries = stream::iter(instances)
+        .chunks(BATCH_INSTANCES)
         .then(move |batch| {
             let gateway = gateway.clone();
             async move { gateway.index.entries(batch).await }

@@ -500,7 +500,11 @@ pub async fn metadata_handler(
             "metadata is available only as application/dicom+json",
         ));
     }
-    let (mut instances, view) = resolve_instances(&state, &path, Intent::Inspect).await?;
+    let (mut instances, view) = resolve_instances(&state, &path, Intent::Read).await?;
+    let gateway = &state.gateway;
+    gateway
+        .viewers
+        .open_study(&gateway.client, &instances, &view);
     let mut hasher = blake3::Hasher::new();
     hasher.update(&METADATA_VERSION.to_be_bytes());
     hasher.update(&encode_framed(&v1::StudyView::from(&*view)));

@@ -42,7 +42,6 @@ use pacsvault_model::config::Peer;
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
     ids::Uid,
-    limits::VIEW_LEASE_MILLIS,
     study_view::REVIEW_NOTICE,
 };
 use pacsvault_net::budget::{self, Reservation};
@@ -101,7 +100,7 @@ type Views = BTreeMap<Uid, Result<OutgoingView, RequestError>>;
 struct Matches {
     versions: Vec<CommittedVersion>,
     /// The view that covers all of `versions`, if they come from a single listing.
-    view: Option<ListedView>,
+    view: Option<OutgoingView>,
     /// The matching instances that are not in `versions`, because their patient is disputed.
     withheld: Vec<Uid>,
     has_open_conflict: bool,
@@ -118,20 +117,6 @@ impl Matches {
             );
         }
         counts
-    }
-}
-
-/// The view that accompanied a listing.
-struct ListedView {
-    study: Uid,
-    view: OutgoingView,
-    requested_at: Instant,
-}
-
-impl ListedView {
-    /// Returns whether the view still reflects every acknowledged rejection and erasure.
-    fn is_current(&self) -> bool {
-        self.requested_at.elapsed() < Duration::from_millis(VIEW_LEASE_MILLIS)
     }
 }
 
@@ -347,17 +332,11 @@ impl RetrieveService {
                 .map(|study| (study.instances, study.view))
         };
         if let Some(scope) = only_scope(level, filters) {
-            let requested_at = Instant::now();
-            let (versions, view) = list(scope.clone(), intent).await?;
+            let (versions, view) = list(scope, intent).await?;
             let has_open_conflict = !view.open_conflicts.is_empty();
-            let view = Some(ListedView {
-                study: scope.0,
-                view,
-                requested_at,
-            });
             return Ok(Matches {
                 versions,
-                view,
+                view: Some(view),
                 withheld: Vec::new(),
                 has_open_conflict,
             });
@@ -662,7 +641,7 @@ impl RetrieveService {
         request: Requester<'_>,
         target: &Destination,
         versions: Vec<CommittedVersion>,
-        mut view: Option<ListedView>,
+        mut view: Option<OutgoingView>,
         counts: &mut SuboperationCounts,
     ) -> io::Result<Vec<CommittedVersion>> {
         const OPERATION: &str = "outgoing C-STORE";
@@ -697,7 +676,7 @@ impl RetrieveService {
         request: Requester<'_>,
         target: &Destination,
         batch: Batch<CommittedVersion>,
-        mut view: Option<ListedView>,
+        mut view: Option<OutgoingView>,
         counts: &mut SuboperationCounts,
     ) -> io::Result<Vec<CommittedVersion>> {
         let mut remaining = batch.instances;
@@ -752,21 +731,21 @@ impl RetrieveService {
         request: Requester<'_>,
         sender: &InstanceSender<'_>,
         versions: Vec<CommittedVersion>,
-        view: Option<ListedView>,
+        view: Option<OutgoingView>,
         counts: &mut SuboperationCounts,
     ) -> io::Result<Vec<CommittedVersion>> {
         let transcodes = versions
             .iter()
             .any(|version| sender.must_transcode(version));
-        let studies = versions
+        let studies: BTreeSet<Uid> = versions
             .iter()
             .filter_map(|version| version.commit.key.study().cloned())
             .collect();
         let mut retrieval = Retrieval::new(&self.gateway.client, versions, Priority::Throughput);
         let opening = async {
-            match view.filter(ListedView::is_current) {
-                Some(listed) => {
-                    let views = Views::from([(listed.study, Ok(listed.view))]);
+            match view.filter(OutgoingView::is_current) {
+                Some(view) => {
+                    let views = Views::from_iter(studies.first().cloned().zip(Some(Ok(view))));
                     (views, retrieval.open_next().await)
                 }
                 None => retrieval.open_with_views(self.views(studies)).await,

@@ -1,7 +1,7 @@
 //! The instance index: an in-memory cache of the metadata and the frame offsets of instances.
 //!
 //! An [`Entry`] is always computed from the bytes of its instance. The bytes come from the upload
-//! that stores the instance, from the excerpts in its pack, or from a read of the instance.
+//! that stores the instance, from the excerpts of its write, or from a read of the instance.
 //!
 //! # Invariants
 //!
@@ -27,8 +27,9 @@ use std::{
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
-use pacsvault_client::{Client, Receipt, excerpts::Piece};
-use pacsvault_model::{catalog::CommittedVersion, ids::WriteId, pack::is_member};
+use pacsvault_client::{Client, Receipt};
+use pacsvault_coordinator::pack::Piece;
+use pacsvault_model::{catalog::CommittedVersion, ids::WriteId};
 use pacsvault_net::budget::{self, Exhausted, Reservation};
 use pacsvault_ports::peer::{ErrorCode, RequestError};
 use parking_lot::Mutex;
@@ -37,13 +38,16 @@ pub(crate) use self::entry::METADATA_VERSION;
 pub use self::entry::{BuildError, Document, Entry, EntryBuilder, EntryData};
 use self::{
     cache::{Cache, CacheKey},
-    excerpts::{Excerpts, PackExcerpts},
+    excerpts::{Excerpts, WriteExcerpts},
     scan::ScanScope,
 };
 use crate::frame_layout::FrameLayout;
 
 /// The maximum number of entries that one request builds concurrently.
 const BUILD_CONCURRENCY: usize = 16;
+/// The maximum number of writes whose excerpts one request reads concurrently. Each instance of a new
+/// study is a write, so this determines the number of round trips.
+const WRITE_CONCURRENCY: usize = 512;
 
 /// An entry, or the reason why the instance can never have one.
 type EntryResult = Result<Entry, RequestError>;
@@ -88,31 +92,17 @@ impl InstanceIndex {
         instances: Vec<CommittedVersion>,
     ) -> Result<Vec<(CommittedVersion, EntryResult)>, RequestError> {
         let mut results: BTreeMap<usize, EntryResult> = BTreeMap::new();
-        // The positions of the other instances, by the write ID of their pack if they have one.
-        let mut missing: BTreeMap<Option<WriteId>, Vec<usize>> = BTreeMap::new();
+        // The positions of the other instances, by their write.
+        let mut missing: BTreeMap<WriteId, Vec<usize>> = BTreeMap::new();
         for (position, cached) in self.cached(&instances).await?.into_iter().enumerate() {
             if let Some(entry) = cached {
                 results.insert(position, Ok(entry));
             } else {
-                let commit = &instances[position].commit;
-                let pack = is_member(commit).then_some(commit.write_id);
-                missing.entry(pack).or_default().push(position);
+                let write_id = instances[position].commit.write_id;
+                missing.entry(write_id).or_default().push(position);
             }
         }
-        for positions in missing.into_values() {
-            let pack = PackExcerpts::open(&self.client, &instances[positions[0]]).await;
-            let group_of = |position: usize| pack.group_of(&instances[position]);
-            let groups: Vec<&[usize]> = positions
-                .chunk_by(|left, right| group_of(*left) == group_of(*right))
-                .collect();
-            for group in groups {
-                let excerpts = pack.read_group_of(&instances[group[0]]).await;
-                let entries = self
-                    .build_all(&instances, group.to_vec(), &excerpts)
-                    .await?;
-                results.extend(group.iter().copied().zip(entries));
-            }
-        }
+        results.extend(self.build_all(&instances, missing).await?);
         Ok(instances.into_iter().zip(results.into_values()).collect())
     }
 
@@ -173,8 +163,11 @@ impl InstanceIndex {
             let pieces = Arc::from([Piece { offset: 0, bytes }]);
             return self.build(version, scope, pieces).await;
         }
-        let pack = PackExcerpts::open(&self.client, version).await;
-        let excerpts = pack.read_group_of(version).await;
+        let mut excerpts = Excerpts::default();
+        if excerpts::audit_read(&self.client, version).await {
+            let write = WriteExcerpts::open(&self.client, version).await;
+            excerpts = write.read_group_of(version).await;
+        }
         self.build(version, scope, excerpts.of(version)).await
     }
 
@@ -213,22 +206,48 @@ impl InstanceIndex {
     async fn build_all(
         &self,
         instances: &[CommittedVersion],
-        positions: Vec<usize>,
-        excerpts: &Excerpts,
-    ) -> Result<Vec<EntryResult>, RequestError> {
-        let build = |position: usize| async move {
+        positions: BTreeMap<WriteId, Vec<usize>>,
+    ) -> Result<Vec<(usize, EntryResult)>, RequestError> {
+        let Some(first) = positions.values().flatten().next() else {
+            return Ok(Vec::new());
+        };
+        let may_read = excerpts::audit_read(&self.client, &instances[*first]).await;
+        let open = |positions: Vec<usize>| async move {
+            let mut write = WriteExcerpts::default();
+            if may_read {
+                write = WriteExcerpts::open(&self.client, &instances[positions[0]]).await;
+            }
+            (write, positions)
+        };
+        let decode = |(write, positions): (WriteExcerpts, Vec<usize>)| {
+            let groups = write.split_into_groups(instances, &positions);
+            let write = Arc::new(write);
+            stream::iter(groups).then(move |group| {
+                let write = write.clone();
+                async move {
+                    let excerpts = Arc::new(write.read_group_of(&instances[group[0]]).await);
+                    stream::iter(group).zip(stream::repeat(excerpts))
+                }
+            })
+        };
+        let build = |(position, excerpts): (usize, Arc<Excerpts>)| async move {
             let version = &instances[position];
             match self
                 .build(version, ScanScope::Header, excerpts.of(version))
                 .await
             {
                 Err(error) if !is_permanent(&error) => Err(error),
-                result => Ok(result),
+                result => Ok((position, result)),
             }
         };
-        let builds: Vec<_> = positions.into_iter().map(build).collect();
-        stream::iter(builds)
-            .buffered(BUILD_CONCURRENCY)
+        let writes = stream::iter(positions.into_values())
+            .map(open)
+            .buffer_unordered(WRITE_CONCURRENCY)
+            .boxed();
+        let members = writes.flat_map(decode).flatten().boxed();
+        members
+            .map(build)
+            .buffer_unordered(BUILD_CONCURRENCY)
             .try_collect()
             .await
     }

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use futures::{
     FutureExt, StreamExt, TryFutureExt, TryStreamExt, future::BoxFuture, stream::BoxStream,
 };
-use pacsvault_client::{Client, excerpts::Piece};
+use pacsvault_client::Client;
+use pacsvault_coordinator::pack::Piece;
 use pacsvault_dicom::part10::locate_data_set;
 use pacsvault_model::{catalog::CommittedVersion, documents::is_alternative, ids::ObjectKey};
 use pacsvault_net::budget::{self, Exhausted, Reservation};

@@ -54,7 +54,7 @@ pub const METRICS: &[(&str, &[&str], &str)] = &[
         "pacsvault_gateway_header_reads_total",
         &[],
         "Reads of DICOM instances to obtain metadata or frame offsets that were neither cached nor \
-         in the excerpts of a pack.",
+         in the stored excerpts.",
     ),
     (
         "pacsvault_gateway_store_duration_seconds",

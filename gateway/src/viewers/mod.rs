@@ -1,64 +1,58 @@
-//! Serves viewers that request the images of a series one at a time, without a round trip between
-//! sites for each request.
+//! Serves viewers that request the frames of a series one at a time, without a request to the cluster
+//! for each of them.
 //!
-//! A *session* belongs to one user and one series. It reads the next instances ahead, and renews a
-//! *lease* on the outgoing view of the study in the background.
+//! A *session* belongs to one user and one study. It renews a *lease* on the outgoing view in the
+//! background, lists each series that is being viewed, and reads the next instances or frames ahead.
 //!
 //! # Invariants
 //!
-//! - Every request looks up its instance, which authorizes and audits it. A buffered file is used
-//!   only for the version that this lookup returns.
 //! - A lease ends [`VIEW_LEASE_MILLIS`] after its view was requested, and a node waits longer than
-//!   that before it acknowledges a rejection or an erasure. A request therefore sees every
+//!   that before it acknowledges a rejection or a removal. A request therefore sees every
 //!   acknowledged one. The other parts of the view do not affect pixel data.
-//! - Buffers use only the spare memory of their peer, and are dropped when their session has had no
+//! - A listed record replaces a lookup only if the lease shows that the study has not changed since
+//!   the listing, and if a lookup has authorized and audited a read within the duration of a lease.
+//! - A buffer is used only for the version from which it was read.
+//! - Buffers use only the spare memory of their peer, and are dropped when their series has had no
 //!   authorized request for [`IDLE_TIME_MAX`].
 
 mod prediction;
+mod series;
 
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::BTreeMap,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
-use futures::TryStreamExt;
-use pacsvault_client::{Client, read::ContentStream};
-use pacsvault_coordinator::{Download, ReadSequence, isolation::check_available};
-use pacsvault_dicom::{attribute_value, tags};
+use pacsvault_client::Client;
+use pacsvault_coordinator::isolation::check_available;
+use pacsvault_dicom::tags;
+use pacsvault_imaging::open::outgoing::OutgoingView;
 use pacsvault_model::{
     catalog::CommittedVersion,
     ids::{LogIndex, ObjectKey, Tenant, Uid},
     limits::VIEW_LEASE_MILLIS,
 };
-use pacsvault_net::budget::{self, Account, Reservation};
+use pacsvault_net::budget::Reservation;
 use pacsvault_ports::{
     peer::{Freshness, ListScope, RequestError},
-    trace_context::{Actor, TraceContext, current_actor},
+    trace_context::{Actor, current_actor},
 };
 use parking_lot::Mutex;
-use tokio::task::JoinHandle;
 
-use self::prediction::{Predictor, RADIUS};
-use crate::{
-    listing::{self, Intent},
-    retrieval,
-};
+pub use self::series::Buffer;
+use self::series::{Series, spare_memory, spawn};
+use crate::{instance_index::Entry, listing};
 
 const SESSIONS_MAX: usize = 256;
-/// How long an unused session is kept.
+/// The most series of one session that are read ahead.
+const SERIES_MAX: usize = 16;
+/// How long an unused session or series is kept.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(5);
-/// The number of instances that a viewer must request before its series is read ahead.
-const WARM_UP_INSTANCES: usize = 3;
-/// The number of instances that are remembered while the series is being listed.
-const EARLY_REQUESTS_MAX: usize = 2 * RADIUS;
-/// The number of files that one session buffers. It exceeds the predictions for one request.
-const FILES_MAX: usize = 2 * RADIUS + 8;
-/// The size of the largest instance that is read ahead.
-const FILE_BYTES_MAX: u64 = 2 << 20;
+/// How long the lease of an unused session is renewed. A viewer parses the metadata in this time.
+const RENEWAL_TIME_MAX: Duration = Duration::from_secs(2);
 const LEASE_DURATION: Duration = Duration::from_millis(VIEW_LEASE_MILLIS);
-const RENEWAL_AGE: Duration = Duration::from_millis(VIEW_LEASE_MILLIS / 4);
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(VIEW_LEASE_MILLIS / 2);
 
 /// The sessions of all viewers.
 #[derive(Default)]
@@ -66,16 +60,15 @@ pub struct Viewers {
     sessions: Mutex<Vec<Arc<Session>>>,
 }
 
-/// An instance that the current user may see.
+/// An instance that the current user may read.
 pub struct VisibleInstance {
     pub version: CommittedVersion,
     /// The stored file, if it has been read ahead.
-    pub file: Option<Bytes>,
+    pub buffer: Option<Buffer>,
 }
 
-#[derive(Clone, PartialEq, Eq)]
+#[derive(PartialEq, Eq)]
 struct SessionId {
-    series: Uid,
     study: Uid,
     tenant: Tenant,
     actor: Option<Arc<Actor>>,
@@ -87,40 +80,35 @@ struct Session {
     state: Mutex<State>,
 }
 
-#[derive(Default)]
 struct State {
-    used_at: Option<Instant>,
-    /// The first distinct instances that were requested.
-    early_requests: Vec<ObjectKey>,
-    series: Option<Series>,
-    lease: Option<Lease>,
+    used_at: Instant,
+    /// The start of the last successful lookup.
+    looked_up_at: Option<Instant>,
+    lease: Option<(OutgoingView, Reservation)>,
     is_renewing: bool,
-}
-
-struct Lease {
-    requested_at: Instant,
-    /// The log index that a replica must have applied to serve a lookup under this lease.
-    index: LogIndex,
-    hidden: BTreeSet<Uid>,
-    _memory: Reservation,
-}
-
-/// The listing of a series, and the instances that have been read ahead.
-struct Series {
-    versions: Vec<CommittedVersion>,
-    predictor: Predictor,
-    files: VecDeque<PendingFile>,
-    _memory: Reservation,
-}
-
-/// A read in the background, which is canceled when this value is dropped.
-struct PendingFile {
-    position: usize,
-    task: JoinHandle<Option<Bytes>>,
+    series: BTreeMap<Uid, Series>,
 }
 
 impl Viewers {
-    /// Looks up an instance whose pixel data is requested. Returns `None` if it is hidden.
+    /// Prepares for the frame requests that follow the metadata of the visible `instances`, and reads
+    /// the first image ahead.
+    pub fn open_study(&self, client: &Client, instances: &[CommittedVersion], view: &OutgoingView) {
+        let first = instances.iter().min_by_key(|version| {
+            [tags::SERIES_NUMBER, tags::INSTANCE_NUMBER].map(|tag| series::number(version, tag))
+        });
+        // A client that requests the metadata of each instance is not about to display them.
+        if let Some(first) = first.filter(|_| instances.len() > 1)
+            && let Some(uid) = first.commit.key.series()
+            && let Some(session) = self.lease(client, &first.commit.key, view)
+        {
+            let mut state = session.state.lock();
+            state
+                .series_mut(uid)
+                .read_instances(client, vec![first.clone()]);
+        }
+    }
+
+    /// Authorizes a read of the pixel data of an instance. Returns `None` if it is hidden.
     ///
     /// # Errors
     ///
@@ -133,43 +121,73 @@ impl Viewers {
         let Some(id) = SessionId::of(key) else {
             return Ok(None);
         };
-        let leased_index = self
-            .sessions
-            .lock()
-            .iter()
-            .find(|session| session.id == id)
-            .and_then(|session| session.leased_index(key));
-        let mut version = if let Some(index) = leased_index {
-            client
-                .lookup_with_freshness(key, None, Freshness::AtLeast(index))
-                .await?
-        } else {
-            let (version, view) = listing::instance_with_view(client, key, &id.study).await?;
-            if view.hides(&version) {
-                return Ok(None);
+        let started_at = Instant::now();
+        let leased = self.find(&id).and_then(|session| session.leased(key));
+        let is_listed = matches!(leased, Some((_, Some(_))));
+        let version = match leased {
+            Some((_, Some(version))) => version,
+            Some((freshness, None)) => client.lookup_with_freshness(key, None, freshness).await?,
+            None => {
+                let (version, view) = listing::instance_with_view(client, key, &id.study).await?;
+                if view.hides(&version) {
+                    return Ok(None);
+                }
+                self.lease(client, key, &view);
+                // The first lookup may have run before the replica caught up with the leader.
+                client.lookup(key, Some(version.version)).await?
             }
-            version
         };
         check_available(client.coordinator(), std::slice::from_ref(&version)).await?;
-        let session = self.find_or_start(client, id);
-        let mut file = None;
-        if let Some(mut pending) = session.and_then(|session| session.advance(&version)) {
-            if leased_index.is_none() {
-                // The first lookup may have run before the replica caught up with the leader.
-                version = client.lookup(key, Some(version.version)).await?;
+        let pending = self.find(&id).and_then(|session| {
+            if !is_listed {
+                session.state.lock().looked_up_at = Some(started_at);
             }
-            // After a failure, the caller reads the instance itself and reports the cause.
-            file = (&mut pending.task).await.ok().flatten();
-        }
-        Ok(Some(VisibleInstance { version, file }))
+            session.advance(&version)
+        });
+        let buffer = series::wait(pending).await;
+        Ok(Some(VisibleInstance { version, buffer }))
     }
 
-    /// Drops the unused sessions with their files. Call this regularly.
+    /// Returns the frame with the zero-based `index` if it has been read ahead, and reads its neighbors.
+    /// `version` must come from [`Self::resolve`].
+    pub async fn frame(
+        &self,
+        version: &CommittedVersion,
+        entry: &Entry,
+        index: usize,
+    ) -> Option<Buffer> {
+        let key = &version.commit.key;
+        let session = self.find(&SessionId::of(key)?)?;
+        let pending = {
+            let mut state = session.state.lock();
+            let series = state.series.get_mut(key.series()?)?;
+            series.advance_frame(&session.client, version, entry, index)
+        };
+        series::wait(pending).await
+    }
+
+    /// Drops the unused sessions and series with their buffers. Call this regularly.
     pub fn expire(&self) {
-        let is_recent = |time: Instant| time.elapsed() < IDLE_TIME_MAX;
-        self.sessions
-            .lock()
-            .retain(|session| session.state.lock().used_at.is_none_or(is_recent));
+        self.sessions.lock().retain(|session| {
+            let mut state = session.state.lock();
+            state
+                .series
+                .retain(|_, series| series.used_at.elapsed() < IDLE_TIME_MAX);
+            state.used_at.elapsed() < IDLE_TIME_MAX
+        });
+    }
+
+    /// Starts or extends the session for the study of `key`, whose `view` the user has just received.
+    fn lease(&self, client: &Client, key: &ObjectKey, view: &OutgoingView) -> Option<Arc<Session>> {
+        let session = self.find_or_start(client, SessionId::of(key)?)?;
+        session.state.lock().set_lease(view);
+        session.record_use();
+        Some(session)
+    }
+
+    fn find(&self, id: &SessionId) -> Option<Arc<Session>> {
+        let sessions = self.sessions.lock();
+        sessions.iter().find(|session| session.id == *id).cloned()
     }
 
     fn find_or_start(&self, client: &Client, id: SessionId) -> Option<Arc<Session>> {
@@ -185,7 +203,13 @@ impl Viewers {
         let session = Arc::new(Session {
             id,
             client: client.clone(),
-            state: Mutex::default(),
+            state: Mutex::new(State {
+                used_at: Instant::now(),
+                looked_up_at: None,
+                lease: None,
+                is_renewing: false,
+                series: BTreeMap::new(),
+            }),
         });
         sessions.push(session.clone());
         Some(session)
@@ -195,7 +219,6 @@ impl Viewers {
 impl SessionId {
     fn of(key: &ObjectKey) -> Option<Self> {
         Some(Self {
-            series: key.series()?.clone(),
             study: key.study()?.clone(),
             tenant: key.tenant.clone(),
             actor: current_actor(),
@@ -203,196 +226,110 @@ impl SessionId {
     }
 }
 
+impl State {
+    fn series_mut(&mut self, uid: &Uid) -> &mut Series {
+        if self.series.len() == SERIES_MAX && !self.series.contains_key(uid) {
+            let oldest = self.series.values().map(|series| series.used_at).min();
+            self.series
+                .retain(|_, series| Some(series.used_at) != oldest);
+        }
+        self.series.entry(uid.clone()).or_insert_with(Series::new)
+    }
+
+    /// Replaces the lease, unless it is newer than `view`.
+    fn set_lease(&mut self, view: &OutgoingView) {
+        let lease = self.lease.as_ref();
+        if lease.is_none_or(|(leased, _)| leased.requested_at < view.requested_at) {
+            let memory = spare_memory(listing::view_memory_bytes(view));
+            self.lease = memory.map(|memory| (view.clone(), memory));
+        }
+    }
+}
+
 impl Session {
-    /// Returns the log index of the lease, if it is valid and does not hide `key`.
-    fn leased_index(&self, key: &ObjectKey) -> Option<LogIndex> {
+    /// If the lease is valid and does not hide `key`, returns the freshness that a lookup needs, and
+    /// the record if no lookup is needed.
+    fn leased(&self, key: &ObjectKey) -> Option<(Freshness, Option<CommittedVersion>)> {
         let state = self.state.lock();
-        let lease = state.lease.as_ref()?;
-        // A view has no index if the study has versions in the trash.
-        let is_valid = lease.index > LogIndex(0) && lease.requested_at.elapsed() < LEASE_DURATION;
-        (is_valid && !lease.hidden.contains(key.instance()?)).then_some(lease.index)
+        let (view, _) = state.lease.as_ref()?;
+        if view.covered_index == LogIndex(0)
+            || !view.is_current()
+            || view.hidden.contains(key.instance()?)
+        {
+            return None;
+        }
+        let freshness = Freshness::AtLeast(view.covered_index);
+        let is_authorized = state
+            .looked_up_at
+            .is_some_and(|time| time.elapsed() < LEASE_DURATION);
+        let includes_own_writes = self
+            .client
+            .coordinator()
+            .required_freshness(Some(key), freshness)
+            == freshness;
+        let series = state
+            .series
+            .get(key.series()?)
+            .filter(|_| is_authorized && includes_own_writes);
+        let listed = series.and_then(|series| series.record(key, view));
+        Some((freshness, listed.cloned()))
+    }
+
+    fn record_use(self: &Arc<Self>) {
+        let mut state = self.state.lock();
+        state.used_at = Instant::now();
+        if !std::mem::replace(&mut state.is_renewing, true) {
+            spawn(self.clone().renew_lease());
+        }
     }
 
     /// Records an authorized request, starts the work that prepares the next ones, and returns the
     /// read of `version` if there is one.
-    fn advance(self: Arc<Self>, version: &CommittedVersion) -> Option<PendingFile> {
-        let mut state = self.state.lock();
-        let is_repeated = state.used_at.replace(Instant::now()).is_some();
-        let lease = state.lease.as_ref();
-        let is_due = lease.is_none_or(|lease| lease.requested_at.elapsed() >= RENEWAL_AGE);
-        if is_repeated && is_due && !state.is_renewing {
-            state.is_renewing = true;
-            spawn(budget::current_peer(), self.clone().renew_lease());
-        }
-        if let Some(series) = &mut state.series {
-            return series.advance(&self.client, version);
-        }
-        let key = &version.commit.key;
-        if version.commit.size_bytes <= FILE_BYTES_MAX
-            && state.early_requests.len() < EARLY_REQUESTS_MAX
-            && !state.early_requests.contains(key)
+    fn advance(self: Arc<Self>, version: &CommittedVersion) -> Option<series::PendingRead> {
+        self.record_use();
+        let uid = version.commit.key.series()?;
+        let state = &mut *self.state.lock();
+        let view = state.lease.as_ref().map(|(view, _)| view.clone());
+        let series = state.series_mut(uid);
+        let pending = series.advance(&self.client, version);
+        if let Some(view) = &view
+            && series.begin_listing(view)
         {
-            state.early_requests.push(key.clone());
-            if state.early_requests.len() == WARM_UP_INSTANCES {
-                spawn(budget::current_peer(), self.clone().list_series());
-            }
+            spawn(self.clone().list_series(uid.clone(), view.covered_index));
         }
-        None
+        pending
     }
 
+    /// Renews the lease until the session is idle or a renewal fails.
     async fn renew_lease(self: Arc<Self>) {
-        let requested_at = Instant::now();
-        let view = listing::request_view(
-            &self.client,
-            &self.id.tenant,
-            &self.id.study,
-            Intent::Inspect,
-        )
-        .await;
-        let mut state = self.state.lock();
-        state.is_renewing = false;
-        state.lease = view.ok().and_then(|(view, index)| {
-            Some(Lease {
-                _memory: spare_memory(listing::view_memory_bytes(&view))?,
-                requested_at,
-                index,
-                hidden: view.hidden.clone(),
-            })
-        });
-    }
-
-    /// If the listing fails, the session does not read ahead.
-    async fn list_series(self: Arc<Self>) {
-        let scope = ListScope::Series(self.id.study.clone(), self.id.series.clone());
-        let listed = listing::recent_instances(&self.client, &self.id.tenant, scope).await;
-        let mut state = self.state.lock();
-        let series = listed
-            .ok()
-            .and_then(|versions| Series::new(versions, &state.early_requests));
-        state.series = series;
-    }
-}
-
-impl Series {
-    fn new(versions: Vec<CommittedVersion>, requested: &[ObjectKey]) -> Option<Self> {
-        let memory = spare_memory(listing::memory_bytes(&versions))?;
-        let number_of = |version: &CommittedVersion| {
-            let text = attribute_value(version.attributes(), tags::INSTANCE_NUMBER);
-            text.trim().parse().unwrap_or(0)
-        };
-        let numbers: Vec<i64> = versions.iter().map(number_of).collect();
-        let mut predictor = Predictor::new(&numbers);
-        for position in requested
-            .iter()
-            .filter_map(|key| position_of(&versions, key))
-        {
-            predictor.remember(position);
-        }
-        Some(Self {
-            versions,
-            predictor,
-            files: VecDeque::new(),
-            _memory: memory,
-        })
-    }
-
-    fn advance(&mut self, client: &Client, requested: &CommittedVersion) -> Option<PendingFile> {
-        let position = position_of(&self.versions, &requested.commit.key)?;
-        let index = self.files.iter().position(|file| file.position == position);
-        let file = index.and_then(|index| self.files.remove(index));
-        let predicted = self.predictor.advance(position);
-        self.read_ahead(client, predicted);
-        let listed = &self.versions[position];
-        file.filter(|_| {
-            listed.version == requested.version
-                && listed.commit.content_id == requested.commit.content_id
-        })
-    }
-
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "only the pixel data of visible instances is served"
-    )]
-    fn read_ahead(&mut self, client: &Client, mut positions: Vec<usize>) {
-        positions.retain(|position| self.versions[*position].commit.size_bytes <= FILE_BYTES_MAX);
-        self.files
-            .truncate(FILES_MAX.saturating_sub(positions.len()));
-        let mut versions = Vec::new();
-        let mut reads = Vec::new();
-        for position in positions {
-            let version = &self.versions[position];
-            if let Some(memory) = spare_memory(version.commit.size_bytes) {
-                versions.push(version.clone());
-                reads.push((position, memory));
+        loop {
+            let lease_age = self
+                .state
+                .lock()
+                .lease
+                .as_ref()
+                .map(|(view, _)| view.requested_at.elapsed());
+            tokio::time::sleep(RENEWAL_INTERVAL.saturating_sub(lease_age.unwrap_or_default()))
+                .await;
+            let view = listing::study_view(&self.client, &self.id.tenant, &self.id.study).await;
+            let mut state = self.state.lock();
+            match &view {
+                Ok(view) => state.set_lease(view),
+                Err(_) => state.lease = None,
+            }
+            if view.is_err() || state.used_at.elapsed() >= RENEWAL_TIME_MAX {
+                state.is_renewing = false;
+                return;
             }
         }
-        // These downloads need no lookup, because the request that receives a file makes one.
-        let mut downloads =
-            (!versions.is_empty()).then(|| ReadSequence::new(client.coordinator(), versions));
-        for (position, memory) in reads {
-            let download = downloads
-                .as_mut()
-                .and_then(|downloads| downloads.next()?.ok());
-            let version = self.versions[position].clone();
-            let account = Account::for_peer(budget::current_peer().owner().clone());
-            self.files.push_front(PendingFile {
-                position,
-                task: spawn(
-                    account,
-                    read_file(client.clone(), version, download, memory),
-                ),
-            });
+    }
+
+    /// If the listing fails, the series is not read ahead.
+    async fn list_series(self: Arc<Self>, uid: Uid, index: LogIndex) {
+        let scope = ListScope::Series(self.id.study.clone(), uid.clone());
+        let listed = listing::recent_instances(&self.client, &self.id.tenant, scope, index).await;
+        if let (Ok(versions), Some(series)) = (listed, self.state.lock().series.get_mut(&uid)) {
+            series.set_listing(versions, index);
         }
     }
-}
-
-impl Drop for PendingFile {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
-}
-
-fn position_of(versions: &[CommittedVersion], key: &ObjectKey) -> Option<usize> {
-    versions
-        .iter()
-        .position(|version| version.commit.key.instance() == key.instance())
-}
-
-#[expect(
-    clippy::disallowed_methods,
-    reason = "only the pixel data of visible instances is served"
-)]
-async fn read_file(
-    client: Client,
-    version: CommittedVersion,
-    download: Option<Download>,
-    memory: Reservation,
-) -> Option<Bytes> {
-    let mut chunks = match download {
-        Some(download) => ContentStream::from(download),
-        None => retrieval::open(&client, &version, 0, None)
-            .await
-            .ok()?
-            .into_original(),
-    };
-    // A chunk can keep a larger buffer alive, so the content is copied.
-    let mut file = Vec::with_capacity(usize::try_from(version.commit.size_bytes).ok()?);
-    while let Some(chunk) = chunks.try_next().await.ok()? {
-        file.extend_from_slice(&chunk);
-    }
-    Some(memory.attach(file.into()))
-}
-
-fn spare_memory(bytes: u64) -> Option<Reservation> {
-    let mut memory = Reservation::empty();
-    memory.try_grow_spare_to(bytes).then_some(memory)
-}
-
-/// Runs `task` on behalf of the current user. It can outlive the current request.
-fn spawn<T: Send + 'static>(
-    account: Account,
-    task: impl Future<Output = T> + Send + 'static,
-) -> JoinHandle<T> {
-    let trace = TraceContext::default().with_actor(current_actor().as_deref().cloned());
-    tokio::spawn(account.scope(trace.attach(task)))
 }

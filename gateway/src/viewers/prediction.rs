@@ -7,9 +7,9 @@
 use std::collections::VecDeque;
 
 /// The number of instances on each side of a request that are read ahead.
-pub const RADIUS: usize = 20;
+pub const RADIUS: usize = 28;
 /// A scan is predicted in batches of this many instances, which are cheaper to fetch together.
-const BATCH_INSTANCES: usize = 6;
+const BATCH_INSTANCES: usize = 8;
 /// The number of requested or predicted instances that are not predicted again.
 const RECENT_MAX: usize = 6 * RADIUS;
 

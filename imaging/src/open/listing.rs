@@ -3,7 +3,7 @@
 //! The size of a page is known only after it has arrived. An estimate is therefore reserved for the
 //! duration of the request to the cluster, and then replaced with the actual size.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
 use futures::{FutureExt, future::try_join};
 use pacsvault_model::wire::v1;
@@ -123,8 +123,8 @@ pub async fn open_study(
         Some(series) => ListScope::Series(study.clone(), series.clone()),
         None => ListScope::Study(study.clone()),
     };
-    let (mut view, covered_index) = request_view(archive, tenant, study, intent).await?;
-    let freshness = match covered_index {
+    let mut view = request_view(archive, tenant, study, intent).await?;
+    let freshness = match view.covered_index {
         // The study has versions in the trash.
         LogIndex(0) => Freshness::Linearizable,
         _ if intent == Intent::Process => Freshness::Linearizable,
@@ -134,10 +134,7 @@ pub async fn open_study(
         .await?
         .into_iter()
         .partition(|version| version.commit.key.is_instance());
-    if versions
-        .iter()
-        .any(|version| !is_covered(version, covered_index))
-    {
+    if versions.iter().any(|version| !is_covered(version, &view)) {
         view = study_view(archive, tenant, study).await?;
     }
     let (hidden, instances) = versions
@@ -165,21 +162,21 @@ pub async fn instance_with_view(
     let view = request_view(archive, &key.tenant, study, Intent::Inspect);
     // The error of the lookup takes precedence.
     let (version, view) = try_join(archive.lookup(key, None), view.map(Ok)).await?;
-    let (mut view, covered_index) = view?;
-    if !is_covered(&version, covered_index) {
+    let mut view = view?;
+    if !is_covered(&version, &view) {
         view = study_view(archive, &key.tenant, study).await?;
     }
     Ok((version, view))
 }
 
-/// Returns whether a view with `covered_index` covers `version`. A version that has become current
+/// Returns whether `view` covers `version`. A version that has become current
 /// again keeps its original index, so it may have done so after the view was computed.
-fn is_covered(version: &CommittedVersion, covered_index: LogIndex) -> bool {
-    version.index <= covered_index && version.highest_version.is_none()
+fn is_covered(version: &CommittedVersion, view: &OutgoingView) -> bool {
+    version.index <= view.covered_index && version.highest_version.is_none()
 }
 
-/// Lists the stored instances in `scope`, including the hidden ones. Any replica can respond, so
-/// the most recent writes can be missing.
+/// Lists the stored instances in `scope`, including the hidden ones. Any replica that has applied
+/// `index` can respond.
 ///
 /// # Errors
 ///
@@ -188,8 +185,9 @@ pub async fn recent_instances(
     archive: &Archive,
     tenant: &Tenant,
     scope: ListScope,
+    index: LogIndex,
 ) -> Result<Vec<CommittedVersion>, RequestError> {
-    let mut versions = objects(archive, tenant, scope, Freshness::AtLeast(LogIndex(0))).await?;
+    let mut versions = objects(archive, tenant, scope, Freshness::AtLeast(index)).await?;
     versions.retain(|version| version.commit.key.is_instance());
     Ok(versions)
 }
@@ -270,21 +268,16 @@ pub async fn study_view(
     tenant: &Tenant,
     study: &Uid,
 ) -> Result<OutgoingView, RequestError> {
-    let (view, _) = request_view(archive, tenant, study, Intent::Inspect).await?;
-    Ok(view)
+    request_view(archive, tenant, study, Intent::Inspect).await
 }
 
-/// Returns the view, and the log index up to which it covers the versions of the study.
-///
-/// # Errors
-///
-/// See [`study_view`].
-pub async fn request_view(
+async fn request_view(
     archive: &Archive,
     tenant: &Tenant,
     study: &Uid,
     intent: Intent,
-) -> Result<(OutgoingView, LogIndex), RequestError> {
+) -> Result<OutgoingView, RequestError> {
+    let requested_at = Instant::now();
     let study = ObjectScope::for_study(tenant, study.clone());
     let request = v1::GetStudyViewRequest {
         scope: study.to_string(),
@@ -294,18 +287,19 @@ pub async fn request_view(
     };
     let response: v1::StudyView = archive.call(request).await?;
     let covered_index = LogIndex(response.covered_index);
+    let changed_index = LogIndex(response.changed_index);
     let view = StudyView::from(response);
     let bytes = view_memory_bytes(&view);
     if bytes > 0 {
         budget::reserve(bytes).await?.keep_for_request();
     }
-    Ok((
-        OutgoingView {
-            study,
-            view: Arc::new(view),
-        },
+    Ok(OutgoingView {
+        study,
+        view: Arc::new(view),
+        requested_at,
         covered_index,
-    ))
+        changed_index,
+    })
 }
 
 /// Returns the instances of `study` that a retrieval by patient must omit, because they may show another

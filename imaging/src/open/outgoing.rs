@@ -3,12 +3,21 @@
 //! [`StudyView::edit`] determines the changes,
 //! and [`edit_file`] applies them while the file is streamed.
 
-use std::{io, ops::Deref, sync::Arc};
+use std::{
+    io,
+    ops::Deref,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_dicom::edit::{Edit, FileEditor};
-use pacsvault_model::{ids::ObjectScope, study_view::StudyView};
+use pacsvault_model::{
+    ids::{LogIndex, ObjectScope},
+    limits::VIEW_LEASE_MILLIS,
+    study_view::StudyView,
+};
 use pacsvault_net::budget::Reservation;
 pub use pacsvault_ports::file_stream::{FileStream, MemoryLimit};
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
@@ -34,9 +43,19 @@ impl StoredFile {
 pub struct OutgoingView {
     pub(super) study: ObjectScope,
     pub(super) view: Arc<StudyView>,
+    pub requested_at: Instant,
+    /// The view covers the versions up to this index. It is 0 if the study has versions in the trash.
+    pub covered_index: LogIndex,
+    /// No entry between this one and `covered_index` has changed an instance of the study.
+    pub changed_index: LogIndex,
 }
 
 impl OutgoingView {
+    /// Returns whether the view still reflects every acknowledged rejection and removal.
+    pub fn is_current(&self) -> bool {
+        self.requested_at.elapsed() < Duration::from_millis(VIEW_LEASE_MILLIS)
+    }
+
     /// Returns the file that other systems receive.
     ///
     /// # Errors

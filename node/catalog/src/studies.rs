@@ -7,7 +7,7 @@ use pacsvault_model::{
         query::{ChangedStudy, SeriesGroup},
     },
     ids::{LogIndex, ObjectScope, Tenant, Uid, WallMillis},
-    wire::parse_fixed,
+    wire::{parse_fixed, v1},
 };
 
 use crate::{
@@ -22,7 +22,7 @@ use crate::{
         visit_objects,
     },
     overlay::Overlay,
-    tables::{Table, scope_prefix},
+    tables::{Table, read_message, scope_prefix},
 };
 
 /// The number of rows read per scan.
@@ -71,6 +71,13 @@ pub fn last_change(view: &dyn View) -> Result<Option<ChangedStudy>, Error> {
         .as_ref()
         .map(parse_change)
         .transpose()
+}
+
+/// Returns the index of the last entry that changed `study`, or of a later entry.
+pub fn changed_index(view: &dyn View, tenant: &Tenant, study: &Uid) -> Result<LogIndex, Error> {
+    let row = keys::study_change(&keys::tenant_study(tenant.as_str(), study.as_str()));
+    let record: Option<v1::StudyChangeRecord> = read_message(view, &row)?;
+    Ok(LogIndex(record.map_or(0, |record| record.index)))
 }
 
 fn parse_change((key, _): &(Vec<u8>, Vec<u8>)) -> Result<ChangedStudy, Error> {

@@ -159,7 +159,7 @@ pub async fn get_study_view(
     };
     // If both fail, the error of the view names the cause.
     let computing = study_view::compute(context, &request);
-    let ((mut view, covered_index), recorded) = try_join(computing, recording.map(Ok)).await?;
+    let ((mut view, indexes), recorded) = try_join(computing, recording.map(Ok)).await?;
     recorded?;
     if let Some(emergency) = emergency_scope {
         emergency.restrict_view(context.node, &mut view)?;
@@ -170,7 +170,7 @@ pub async fn get_study_view(
     }
     Ok(Authorized::new(
         permit,
-        study_view::response(&view, covered_index),
+        study_view::response(&view, &indexes),
     ))
 }
 

@@ -18,11 +18,8 @@ use pacsvault_authz::{
 use pacsvault_catalog::{approval, audit, history, jobs, objects};
 use pacsvault_model::{
     catalog::{
-        self, Command, CommitRecord, Outcome, Rejection,
-        command::GovernanceCommand,
-        identity::IdentityChange,
-        recovery,
-        removal::{Removal, RemovalMode},
+        self, Command, CommitRecord, Outcome, Rejection, command::GovernanceCommand,
+        identity::IdentityChange, recovery,
     },
     config::Right,
     documents::{CORRECTION, correction_key, is_disposable},
@@ -43,8 +40,8 @@ use crate::{
     key_rotation, node_removal, root_key, rules,
 };
 
-/// How long the response to a rejection or an erasure is delayed, so that every lease on an earlier
-/// view has ended. The margin allows for clocks that run at different rates.
+/// How long the response to a command that withdraws instances is delayed, so that every lease on an
+/// earlier view has ended. The margin allows for clocks that run at different rates.
 pub const LEASE_WAIT: Duration = Duration::from_millis(VIEW_LEASE_MILLIS * 5 / 4);
 
 /// Authorizes a proposal, sets its origin, and submits it.
@@ -72,20 +69,24 @@ fn is_forwarded(context: &RequestContext<'_>) -> bool {
     matches!(context.caller, Principal::Node(_)) && context.actor.is_none()
 }
 
-/// An approval counts because it can execute an erasure.
+/// An approval can execute an erasure, and accepting a conflict follows the promotion of its versions.
 fn may_withdraw_instances(command: &Command) -> bool {
     let Command::Governance(command) = command else {
-        return false;
+        return matches!(command, Command::Delete { key, .. } if key.is_instance());
     };
     if let GovernanceCommand::Identity(identity) = command.as_ref() {
-        return matches!(identity.kind, IdentityChange::Reject(_));
+        return matches!(
+            identity.kind,
+            IdentityChange::Reject(_) | IdentityChange::AcceptConflict(_)
+        );
     }
     matches!(
         **command,
-        GovernanceCommand::Remove(Removal {
-            mode: RemovalMode::Erase(_),
-            ..
-        }) | GovernanceCommand::Approve(_)
+        GovernanceCommand::Remove(_)
+            | GovernanceCommand::Revert(..)
+            | GovernanceCommand::RevertStudy(..)
+            | GovernanceCommand::RevokeShare(..)
+            | GovernanceCommand::Approve(_)
     )
 }
 

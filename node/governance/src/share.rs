@@ -386,13 +386,12 @@ impl ShareAccess<'_> {
                 // These would reveal the rules of patients who are not in the shared study.
                 request.presented_as.clear();
                 request.find_disputes = false;
-                let (mut view, covered_index) =
-                    study_view::compute(&self.context, &request).await?;
+                let (mut view, indexes) = study_view::compute(&self.context, &request).await?;
                 // The replaced values can describe another patient.
                 view.withholds_original_values = true;
                 self.check_study(action).await?;
                 self.context.record(self.describe_access(action)).await?;
-                let response = study_view::response(&view, covered_index);
+                let response = study_view::response(&view, &indexes);
                 Ok(Reply::GetStudyView(Box::new(response)))
             }
             Request::OpenShare(open) => {

@@ -7,7 +7,7 @@
 //! - If the view cannot be computed, the request fails. A node without keys can respond only for a
 //!   study that nothing can have changed.
 
-use pacsvault_catalog::{conflicts, history, patients, rejections, retention, trash};
+use pacsvault_catalog::{conflicts, history, patients, rejections, retention, studies, trash};
 use pacsvault_model::{
     ids::{LogIndex, ObjectScope, WallMillis},
     study_view::StudyView,
@@ -28,12 +28,16 @@ pub fn requested_study(request: &v1::GetStudyViewRequest) -> Result<ObjectScope,
     Ok(parse_text("scope", &request.scope)?)
 }
 
-/// Returns the view that `request` names, and the log index up to which it covers the versions of
-/// the study. The caller must authorize and audit the request.
+pub struct Indexes {
+    covered: LogIndex,
+    changed: LogIndex,
+}
+
+/// Returns the view that `request` names. The caller must authorize and audit the request.
 pub async fn compute(
     context: &RequestContext<'_>,
     request: &v1::GetStudyViewRequest,
-) -> Result<(StudyView, LogIndex), Error> {
+) -> Result<(StudyView, Indexes), Error> {
     let node = context.node;
     let freshness = if context.is_stale {
         Freshness::Local
@@ -69,6 +73,10 @@ pub async fn compute(
     if trash::has_versions(node.view()?.as_ref(), &scope)? {
         covered_index = LogIndex(0);
     }
+    let indexes = Indexes {
+        covered: covered_index,
+        changed: studies::changed_index(node.view()?.as_ref(), &scope.tenant, &uid)?,
+    };
     let keyring = node.parts.keys.for_read();
     let view = node.scan(move |view| {
         let tenant = &scope.tenant;
@@ -101,7 +109,7 @@ pub async fn compute(
         }
         Ok(view_that_presented(&study, &presented_as)?.unwrap_or(study.view))
     });
-    Ok((view.await?, covered_index))
+    Ok((view.await?, indexes))
 }
 
 /// Waits until the replica meets `freshness` for a listing of `study`, which also validates a point in
@@ -125,9 +133,10 @@ pub async fn wait_for_writes(
 }
 
 /// Builds the response from the results of [`compute`].
-pub fn response(view: &StudyView, covered_index: LogIndex) -> v1::StudyView {
+pub fn response(view: &StudyView, indexes: &Indexes) -> v1::StudyView {
     v1::StudyView {
-        covered_index: covered_index.0,
+        covered_index: indexes.covered.0,
+        changed_index: indexes.changed.0,
         ..view.into()
     }
 }

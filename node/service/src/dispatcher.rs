@@ -67,6 +67,12 @@ impl Dispatcher {
             Request::JoinShards(join) => Box::pin(join_shards(node, *join))
                 .await
                 .map(Reply::JoinShards),
+            // The guard authorizes only single reads.
+            Request::GetShards(_) => Err(RequestError::new(
+                Class::Reject,
+                ErrorCode::Unsupported,
+                "a batch of shard reads cannot be forwarded",
+            )),
             Request::CheckShard(check) => {
                 node.shards.check_shard(check.0).await?;
                 Ok(Reply::CheckShard(v1::CheckShardResponse {}))

@@ -125,9 +125,7 @@ fn read_range(extent: &[u8], size_bytes: u64, range: Range<u64>) -> Option<Vec<u
     let mut content = Vec::new();
     for piece in pieces(slice(extent, stored)) {
         decoder.push(&piece);
-        while let Some(block) = decoder.pop().ok()? {
-            content.extend(block);
-        }
+        while decoder.pop(&mut content).ok()? {}
     }
     decoder.finish().ok()?;
     assert_eq!(content.len() as u64, range.end - range.start);

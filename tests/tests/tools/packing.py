@@ -17,6 +17,7 @@ import time
 import traceback
 import uuid
 import zipfile
+from concurrent.futures import ThreadPoolExecutor
 from hashlib import sha256
 from pathlib import Path
 
@@ -51,7 +52,7 @@ from governance import (
 from PIL import Image
 from pydicom import Dataset, dcmread, uid
 from pydicom.data import get_testdata_file
-from pydicom.encaps import encapsulate
+from pydicom.encaps import encapsulate, generate_frames
 from pynetdicom import AE, build_role, evt
 from pynetdicom.sop_class import StorageCommitmentPushModel
 
@@ -376,14 +377,56 @@ def every_interface_returns_the_same_responses():
 @step
 def metadata_and_frame_offsets_come_from_excerpts():
     study = reference_study()
+    loose = tiled_image("1.20", 1, series=1)
+    store([loose])
+    assert stat(loose)["pack"] is None
     restart_server("gateway")
     summarize(web("/studies/1.1/series/1.1.1/metadata"))
     summarize(OUTSIDE.get("/share/studies/1.1/series/1.1.2/metadata", headers=bearer(study.secret)))
-    for dataset in study.multiframe:
+    for dataset in [*study.multiframe, loose]:
         summarize(web(path_of(dataset) + "/frames/7", FRAMES_AS_STORED))
     assert_equal(header_read_count(), 0)
     summarize(web(path_of(study.deflated) + "/metadata"))
     assert_equal(header_read_count(), 1)
+
+
+@step
+def viewer_needs_no_lookup_for_each_frame():
+    def catalog_request_count():
+        metrics = HTTP.get(f"http://{GATEWAY['ops_listen']}/metrics").text
+        return sum(map(int, re.findall(r'^pacsvault_peer_request_duration_seconds_count.*"control".* (\d+)$', metrics, re.MULTILINE)))
+
+    def frame(dataset, number=1):
+        return web(f"{path_of(dataset)}/frames/{number}", {"accept": "application/octet-stream; transfer-syntax=*"})
+
+    slices = [slice_of("1.21", number) for number in range(1, 41)]
+    volume = slice_of("1.21", 1, series=2, frames=200)
+    tiled = tiled_image("1.21", 1, series=3, fragments_per_frame=2)
+    store([*slices, volume, tiled])
+    expected = [(dataset, 1, dataset.PixelData) for dataset in slices]
+    expected += [(volume, index + 1, pixels.tobytes()) for index, pixels in enumerate(volume.pixel_array)]
+    expected += [(tiled, index + 1, tile) for index, tile in enumerate(generate_frames(tiled.PixelData))]
+    count_before = catalog_request_count()
+    for dataset, number, pixels in expected:
+        assert_equal(digest(frame(dataset, number).content), digest(pixels))
+    assert 0 < catalog_request_count() - count_before < len(expected)
+
+    # The last slices are listed and read ahead while they change.
+    *viewed, replaced, deleted = slices[:8]
+    corrected = slice_of("1.21", replaced.InstanceNumber, seed=1)
+
+    def while_scrolling(change, *arguments):
+        with ThreadPoolExecutor() as pool:
+            done = pool.submit(change, *arguments)
+            while not done.done():
+                for dataset in viewed:
+                    assert_equal(frame(dataset).content, dataset.PixelData)
+            done.result()
+
+    while_scrolling(run_cli, f"object delete {key_of(deleted)} --yes")
+    assert_equal(frame(deleted).status_code, 404)
+    while_scrolling(store, [corrected])
+    wait_until("the new version is shown", lambda: frame(replaced).content == corrected.PixelData)
 
 
 @step

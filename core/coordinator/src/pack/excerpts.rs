@@ -20,6 +20,9 @@ use crate::{
 ///
 /// The record is never refreshed. If the pack has been rewritten, reads fail, and the caller reads
 /// the content of the members instead.
+///
+/// The excerpts also describe the other members of a pack, which can be deleted, be rejected or belong
+/// to another patient. Use only the excerpts of versions that a node has returned for the current user.
 pub struct ExcerptReader {
     source: StripeSource,
     pub(super) trailer: Trailer,
@@ -29,6 +32,14 @@ pub struct ExcerptReader {
 }
 
 impl ExcerptReader {
+    /// Returns the approximate memory of a reader of the write that contains `member`.
+    pub fn memory_bytes(member: &CommittedVersion) -> u64 {
+        const READER_BYTES: u64 = 16 << 10;
+        let section = member.commit.excerpt_section();
+        let tail = Trailer::tail_range(section.map_or(0, |section| section.plaintext.end));
+        READER_BYTES + tail.end - tail.start
+    }
+
     /// Reads the trailer of the write that contains `member`. Returns `None` if it has no excerpts.
     ///
     /// # Errors

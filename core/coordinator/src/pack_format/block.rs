@@ -74,10 +74,11 @@ fn encode_with(
 }
 
 fn decodes_to(block: &[u8], content: &[u8]) -> bool {
+    let mut decoded = Vec::new();
     Header::parse(block)
         .filter(|header| HEADER_BYTES + header.payload_bytes == block.len())
-        .and_then(|header| decode(&header, &block[HEADER_BYTES..], content.len()))
-        .is_some_and(|decoded| decoded == content)
+        .and_then(|header| decode(&header, &block[HEADER_BYTES..], content.len(), &mut decoded))
+        .is_some_and(|()| decoded == content)
 }
 
 fn append(method: u8, payload: &[u8], output: &mut Vec<u8>) {
@@ -87,17 +88,26 @@ fn append(method: u8, payload: &[u8], output: &mut Vec<u8>) {
     output.extend_from_slice(payload);
 }
 
-/// Returns the content of a block, or `None` unless it expands to exactly `content_bytes`.
-pub(crate) fn decode(header: &Header, payload: &[u8], content_bytes: usize) -> Option<Vec<u8>> {
+/// Appends the content of a block to `output`. Returns `None` unless it expands to exactly
+/// `content_bytes`.
+pub(crate) fn decode(
+    header: &Header,
+    payload: &[u8],
+    content_bytes: usize,
+    output: &mut Vec<u8>,
+) -> Option<()> {
     match header.method {
-        UNCOMPRESSED => (payload.len() == content_bytes).then(|| payload.to_vec()),
-        ZSTANDARD => zstandard::decompress(payload, content_bytes),
-        PLANES => Some(planes::join(&zstandard::decompress(
-            payload,
-            content_bytes,
-        )?)),
-        _ => None,
+        UNCOMPRESSED if payload.len() == content_bytes => output.extend_from_slice(payload),
+        ZSTANDARD => output.extend(zstandard::decompress(payload, content_bytes)?),
+        PLANES => {
+            let planes = zstandard::decompress(payload, content_bytes)?;
+            let start = output.len();
+            output.resize(start + content_bytes, 0);
+            planes::join(&planes, &mut output[start..]);
+        }
+        _ => return None,
     }
+    Some(())
 }
 
 /// Compresses `content` with the most promising method, if any, and returns that method.
@@ -142,10 +152,9 @@ mod tests {
             let mut block = Vec::new();
             encode_with(defective, &content, &mut block);
             let header = Header::parse(&block).expect("the block has a header");
-            assert_eq!(
-                decode(&header, &block[HEADER_BYTES..], content.len()).as_ref(),
-                Some(&content)
-            );
+            let mut decoded = Vec::new();
+            decode(&header, &block[HEADER_BYTES..], content.len(), &mut decoded);
+            assert_eq!(decoded, content);
         }
     }
 }

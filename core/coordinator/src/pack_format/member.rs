@@ -28,6 +28,7 @@ const TABLE_ENTRY_BYTES: u64 = 8;
 /// Consulting the table costs a round trip and at least one encryption frame. If it cannot save
 /// more than this many bytes, the whole extent is fetched instead.
 const UNNEEDED_BYTES_MAX: u64 = 2 * FULL_BLOCK_BYTES;
+const SHORT_PREFIX_BYTES_MAX: u64 = 1 << 20;
 
 /// Returns the greatest possible length of the extent of a member with `size_bytes` of content.
 pub fn extent_bytes_max(size_bytes: u64) -> u64 {
@@ -44,9 +45,7 @@ pub fn decode_extent(extent: &[u8], size_bytes: u64) -> Result<Vec<u8>, Error> {
         MemberRead::new(size_bytes, extent.len() as u64, 0..size_bytes)?.start(&[])?;
     decoder.push(extent);
     let mut content = Vec::new();
-    while let Some(piece) = decoder.pop()? {
-        content.extend(piece);
-    }
+    while decoder.pop(&mut content)? {}
     decoder.finish()?;
     Ok(content)
 }
@@ -176,10 +175,10 @@ impl MemberRead {
         Ok((stored, decoder))
     }
 
-    /// Returns whether the range is at the start, like a DICOM header, and so short that fetching
+    /// Returns whether the range is at the start, like a header or a first frame, and so short that fetching
     /// its greatest possible length costs less than consulting the table.
     fn is_short_prefix(&self) -> bool {
-        self.blocks.start == 0 && self.blocks.end * FULL_BLOCK_BYTES <= UNNEEDED_BYTES_MAX
+        self.blocks.start == 0 && self.blocks.end * FULL_BLOCK_BYTES <= SHORT_PREFIX_BYTES_MAX
     }
 
     fn table_start(&self) -> u64 {
@@ -216,24 +215,31 @@ pub struct MemberDecoder {
 }
 
 impl MemberDecoder {
-    /// Adds input. To keep memory bounded, call [`Self::pop`] until it returns `None` before
+    /// Adds input. To keep memory bounded, call [`Self::pop`] until it returns false before
     /// pushing more.
     pub fn push(&mut self, stored: &[u8]) {
         self.input.extend_from_slice(stored);
     }
 
-    /// Returns the next piece of the requested content, which has 1 to [`BLOCK_BYTES`] bytes.
-    /// Returns `None` if more input is needed or all content has been returned.
+    /// Returns the content size of the blocks that remain.
+    pub fn remaining_bytes(&self) -> u64 {
+        self.size_bytes
+            .min(self.blocks.end * FULL_BLOCK_BYTES)
+            .saturating_sub(self.blocks.start * FULL_BLOCK_BYTES)
+    }
+
+    /// Appends the next 1 to [`BLOCK_BYTES`] bytes of the requested content to `output`.
+    /// Returns false if more input is needed or all content has been returned.
     ///
     /// # Errors
     ///
     /// Returns [`Error::InvalidBlock`] for a malformed block, and [`Error::InvalidExtent`] if the
     /// input is too long.
-    pub fn pop(&mut self) -> Result<Option<Vec<u8>>, Error> {
+    pub fn pop(&mut self, output: &mut Vec<u8>) -> Result<bool, Error> {
         while !self.blocks.is_empty() {
             let index = self.blocks.start;
             let Some(header) = Header::parse(&self.input) else {
-                return Ok(None);
+                return Ok(false);
             };
             let content_bytes = position_in_block(self.size_bytes, index);
             if header.payload_bytes > content_bytes {
@@ -241,24 +247,24 @@ impl MemberDecoder {
             }
             let block_bytes = HEADER_BYTES + header.payload_bytes;
             let Some(payload) = self.input.get(HEADER_BYTES..block_bytes) else {
-                return Ok(None);
+                return Ok(false);
             };
             let start = position_in_block(self.content.start, index);
             let end = position_in_block(self.content.end, index);
-            let mut content = Vec::new();
             if start < end || self.size_bytes == 0 {
-                content = block::decode(&header, payload, content_bytes)
+                let offset = output.len();
+                block::decode(&header, payload, content_bytes, output)
                     .ok_or(Error::InvalidBlock { index })?;
-                content.truncate(end);
-                content.drain(..start);
+                output.truncate(offset + end);
+                output.drain(offset..offset + start);
             }
             self.input.advance(block_bytes);
             self.blocks.start += 1;
             if let Some(table) = &mut self.expected_table {
                 table.add_block(block_bytes);
             }
-            if !content.is_empty() {
-                return Ok(Some(content));
+            if start < end {
+                return Ok(true);
             }
         }
         if let Some(table) = &self.expected_table
@@ -266,11 +272,11 @@ impl MemberDecoder {
         {
             return Err(Error::InvalidExtent);
         }
-        Ok(None)
+        Ok(false)
     }
 
     /// Checks that the input was complete. Call it after all input has been pushed and
-    /// [`Self::pop`] has returned `None`.
+    /// [`Self::pop`] has returned false.
     ///
     /// # Errors
     ///

@@ -73,21 +73,54 @@ pub(crate) fn split(content: &[u8]) -> Vec<u8> {
     planes
 }
 
-/// Reverses [`split`].
-pub(crate) fn join(planes: &[u8]) -> Vec<u8> {
-    let mut content = planes.to_vec();
-    let (words, _) = content.as_chunks_mut::<2>();
+/// Reverses [`split`]. `content` must have the length of `planes`.
+pub(crate) fn join(planes: &[u8], content: &mut [u8]) {
+    let (words, odd_byte) = content.as_chunks_mut::<2>();
+    odd_byte.copy_from_slice(&planes[2 * words.len()..]);
     let (lows, highs) = planes.split_at(words.len());
-    for (word, (low, high)) in words.iter_mut().zip(lows.iter().zip(highs)) {
-        let zigzag = u16::from(*low) | (u16::from(*high) << 8);
-        *word = ((zigzag >> 1) ^ (zigzag & 1).wrapping_neg()).to_le_bytes();
+    let joined = join_vectors(lows, highs, words);
+    let mut sum = words[..joined]
+        .last()
+        .map_or(0, |word| u16::from_le_bytes(*word));
+    for index in joined..words.len() {
+        let zigzag = u16::from_le_bytes([lows[index], highs[index]]);
+        sum = sum.wrapping_add((zigzag >> 1) ^ (zigzag & 1).wrapping_neg());
+        words[index] = sum.to_le_bytes();
     }
-    let mut sum = 0_u16;
-    for word in words {
-        sum = sum.wrapping_add(u16::from_le_bytes(*word));
-        *word = sum.to_le_bytes();
+}
+
+/// Joins eight words at a time, and returns how many it has joined. This is five times as fast as the
+/// loop in [`join`], whose running sum the compiler cannot vectorize.
+#[cfg(target_arch = "x86_64")]
+fn join_vectors(lows: &[u8], highs: &[u8], words: &mut [[u8; 2]]) -> usize {
+    use safe_arch::{
+        add_i16_m128i as add, byte_shl_imm_u128_m128i as shift_bytes, m128i, shl_imm_u16_m128i,
+        shr_imm_i16_m128i, shr_imm_u16_m128i, shuffle_ai_i16_h64all_m128i, unpack_high_i64_m128i,
+        unpack_low_i8_m128i,
+    };
+
+    let load = |bytes: &[u8; 8]| m128i::from([u64::from_le_bytes(*bytes), 0]);
+    let (outputs, _) = words.as_flattened_mut().as_chunks_mut::<16>();
+    let inputs = lows.as_chunks().0.iter().zip(highs.as_chunks().0);
+    let mut previous = m128i::default();
+    for (output, (lows, highs)) in outputs.iter_mut().zip(inputs) {
+        let zigzag = unpack_low_i8_m128i(load(lows), load(highs));
+        let signs = shr_imm_i16_m128i::<15>(shl_imm_u16_m128i::<15>(zigzag));
+        let mut sums = shr_imm_u16_m128i::<1>(zigzag) ^ signs;
+        sums = add(sums, shift_bytes::<2>(sums));
+        sums = add(sums, shift_bytes::<4>(sums));
+        sums = add(sums, shift_bytes::<8>(sums));
+        *output = add(sums, previous).into();
+        // Every lane of `previous` receives the last sum.
+        let last = shuffle_ai_i16_h64all_m128i::<0xff>(sums);
+        previous = add(previous, unpack_high_i64_m128i(last, last));
     }
-    content
+    8 * outputs.len()
+}
+
+#[cfg(not(target_arch = "x86_64"))]
+fn join_vectors(_lows: &[u8], _highs: &[u8], _words: &mut [[u8; 2]]) -> usize {
+    0
 }
 
 #[inline]

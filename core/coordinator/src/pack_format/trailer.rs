@@ -25,6 +25,8 @@ const ENTRY_BYTES: usize = 16;
 const FOOTER_BYTES: usize = 16;
 /// The maximum number of groups. It lets a reader fetch any trailer with one small read.
 const GROUPS_MAX: usize = 1024;
+/// The length of the first read of a section.
+const TAIL_BYTES: u64 = 256 << 10;
 /// The uncompressed size that a group exceeds only if it consists of a single excerpt.
 const GROUP_TARGET_BYTES: usize = 256 << 10;
 /// The maximum stored size of a group. Zstandard expands incompressible input by less than 1%.
@@ -110,9 +112,9 @@ pub struct Trailer {
 
 impl Trailer {
     /// Returns a range that contains the trailer of any section with `section_bytes` of plaintext.
+    /// It usually also contains all groups, which saves a round trip.
     pub fn tail_range(section_bytes: u64) -> Range<u64> {
-        let trailer_bytes_max = GROUPS_MAX * ENTRY_BYTES + FOOTER_BYTES;
-        section_bytes.saturating_sub(trailer_bytes_max as u64)..section_bytes
+        section_bytes.saturating_sub(TAIL_BYTES)..section_bytes
     }
 
     /// Parses the trailer at the end of `tail`, which is a suffix of the section's plaintext.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::stream;
 use pacsvault_coordinator::{
     PackFindings, ShardFinding,
-    pack::{ExcerptReader, NewMember},
+    pack::{ExcerptReader, NewMember, Piece},
     unthrottled,
 };
 use pacsvault_keys::Keys;
@@ -343,12 +343,8 @@ async fn verifying_all_members_reads_each_shard_once() {
 async fn excerpt_of_an_image_is_its_header() {
     let file = image(100_000);
     let study = PackedStudy::new(&[content(999), file.clone()], |_| {}).await;
-    assert_excerpt(
-        &study,
-        study.activate().remove(1),
-        &file[..file.len() - 100_000],
-    )
-    .await;
+    let pieces = read_excerpt(&study, study.activate().remove(1)).await;
+    assert_eq!(pieces[0].bytes, file[..file.len() - 100_000]);
 }
 
 #[tokio::test]
@@ -357,15 +353,27 @@ async fn large_image_is_stored_as_a_complete_pack() {
     let study = PackedStudy::new(&[image(5_000_000), file.clone()], |_| {}).await;
     let states = [0, 1].map(|index| study.originals[index].commit.encryption.pack_state);
     assert_eq!(states, [PackState::Loose, PackState::Standalone]);
-    assert_excerpt(
-        &study,
-        study.originals[1].clone(),
-        &file[..file.len() - 9_000_000],
-    )
-    .await;
+    let pieces = read_excerpt(&study, study.originals[1].clone()).await;
+    assert_eq!(pieces[0].bytes, file[..file.len() - 9_000_000]);
 }
 
-async fn assert_excerpt(study: &PackedStudy, version: CommittedVersion, expected: &[u8]) {
+#[tokio::test]
+async fn excerpt_of_a_new_slide_locates_every_tile() {
+    const TILES: usize = 50_000;
+    let mut file = vec![0; 128];
+    file.extend(b"DICM\x02\0\0\0UL\x04\0\x1e\0\0\0\x02\0\x10\0UI\x16\x001.2.840.10008.1.2.4.50");
+    file.extend(b"\xe0\x7f\x10\0OB\0\0\xff\xff\xff\xff\xfe\xff\0\xe0\0\0\0\0");
+    for tile in content(100 * TILES).chunks(100) {
+        file.extend(b"\xfe\xff\0\xe0\x64\0\0\0");
+        file.extend(tile);
+    }
+    file.extend(b"\xfe\xff\xdd\xe0\0\0\0\0");
+    let study = PackedStudy::new(&[file.into()], |_| {}).await;
+    let pieces = read_excerpt(&study, study.originals[0].clone()).await;
+    assert_eq!(pieces.len(), TILES + 1);
+}
+
+async fn read_excerpt(study: &PackedStudy, version: CommittedVersion) -> Vec<Piece> {
     let download = study.coordinator.read(version, 0, None).unwrap();
     let member = download.committed();
     let reader = ExcerptReader::open(&study.coordinator, member)
@@ -379,5 +387,5 @@ async fn assert_excerpt(study: &PackedStudy, version: CommittedVersion, expected
         excerpt.extent_offset,
         member.commit.encryption.extent.offset
     );
-    assert_eq!(excerpt.pieces[0].bytes, expected);
+    excerpt.pieces.clone()
 }

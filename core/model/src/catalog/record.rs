@@ -6,6 +6,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Range,
+    sync::Arc,
 };
 
 use pacsvault_dicom::Attribute;
@@ -249,7 +250,7 @@ pub struct CommittedVersion {
     /// The stripes that have been relocated since the commit.
     pub relocations: BTreeMap<StripeIndex, Relocation>,
     /// The decrypted metadata, or `None` if the record has not been decrypted.
-    pub details: Option<Details>,
+    pub details: Option<Arc<Details>>,
 }
 
 impl CommittedVersion {

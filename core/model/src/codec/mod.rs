@@ -18,7 +18,7 @@
 use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use reed_solomon_erasure::galois_8::ReedSolomon;
+use reed_solomon_erasure::galois_8::{ReedSolomon, mul_slice_xor};
 
 use crate::{ids::ShardIndex, layout::profile::Code, limits::STRIPE_BYTES_MAX};
 
@@ -198,28 +198,30 @@ impl Coder {
         if have < need {
             return Err(Error::TooFewShards { have, need });
         }
-        let needs_parity = missing.iter().any(|shard| usize::from(shard.0) >= need);
-        let mut outputs: Vec<Vec<u8>> = missing.iter().map(|_| self.pool.take(width)).collect();
-        // The library works in place, so each block is copied. The flag marks a present shard.
-        let mut copies: Vec<(Vec<u8>, bool)> = shards
+        // The library reconstructs in place, which would require a copy of every input. The code is
+        // linear, so reconstructing unit vectors instead yields the coefficients of each shard.
+        let inputs: Vec<&Bytes> = shards.iter().flatten().take(need).collect();
+        let mut units =
+            (0..need).map(|row| Vec::from_iter((0..need).map(|column| u8::from(column == row))));
+        let mut coefficients: Vec<Option<Vec<u8>>> = shards
             .iter()
-            .map(|shard| (Vec::new(), shard.is_some()))
+            .map(|shard| shard.as_ref().and_then(|_| units.next()))
             .collect();
+        self.reed_solomon
+            .reconstruct(&mut coefficients)
+            .expect("k vectors of the same length are present");
+        let mut outputs: Vec<Vec<u8>> = missing.iter().map(|_| self.pool.take(width)).collect();
         for block in blocks(width) {
-            for ((copy, _), shard) in copies.iter_mut().zip(shards) {
-                copy.resize(block.len(), 0);
-                if let Some(shard) = shard {
-                    copy.copy_from_slice(&shard[block.clone()]);
-                }
-            }
-            let result = if needs_parity {
-                self.reed_solomon.reconstruct(&mut copies)
-            } else {
-                self.reed_solomon.reconstruct_data(&mut copies)
-            };
-            result.expect("at least k blocks of the same length are present");
             for (output, shard) in outputs.iter_mut().zip(missing) {
-                output.extend_from_slice(&copies[usize::from(shard.0)].0);
+                output.resize(block.end, 0);
+                let row = coefficients[usize::from(shard.0)].iter().flatten();
+                for (coefficient, input) in row.zip(&inputs) {
+                    mul_slice_xor(
+                        *coefficient,
+                        &input[block.clone()],
+                        &mut output[block.clone()],
+                    );
+                }
             }
         }
         Ok(outputs

@@ -6,6 +6,8 @@
 //! to an interned placement instead: a list of volumes that the catalog stores once, under an ID.
 //! Parsing rejects a stripe that has both, and rejects a placement ID in a transmitted message.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use super::{
@@ -293,7 +295,7 @@ pub fn stored_version_message(
             .map(|(stripe, relocation)| relocation_message(*stripe, relocation))
             .collect(),
         deleted: committed.deleted.as_ref().map(v1::Deletion::from),
-        details: committed.details.as_ref().map(v1::Details::from),
+        details: committed.details.as_deref().map(v1::Details::from),
     }
 }
 
@@ -328,7 +330,8 @@ pub fn parse_stored_version<E: From<InvalidField>>(
             .details
             .map(Details::try_from)
             .transpose()
-            .map_err(|error| error.within("details"))?,
+            .map_err(|error| error.within("details"))?
+            .map(Arc::new),
     })
 }
 

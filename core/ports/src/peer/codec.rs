@@ -6,7 +6,8 @@
 //! # Invariants
 //!
 //! - Decoding an encoded value returns the same value.
-//! - A bulk payload (a shard, a Raft message or a part of a snapshot) is never copied.
+//! - A bulk payload (a shard, a Raft message or a part of a snapshot) is never copied, except in a
+//!   batch of small shards.
 
 use std::{marker::PhantomData, mem, sync::Arc};
 
@@ -24,7 +25,7 @@ use pacsvault_model::{
 };
 use prost::Message;
 
-use super::messages::{PutShard, ShardData, ShardVerification};
+use super::messages::{GetShard, GetShards, PutShard, ShardData, ShardVerification};
 use crate::{kv::CheckpointFile, trace_context::current_request_id};
 
 /// An encoded message in the form in which a transport sends it.
@@ -139,6 +140,38 @@ impl Codec<Box<ShardData>> for v1::GetShardReply {
 
     fn decode(bytes: impl Buf) -> Parsed<Box<ShardData>> {
         decode_message::<Self>(bytes)?.try_into().map(Box::new)
+    }
+}
+
+impl Codec<GetShards> for v1::GetShardsRequest {
+    fn encode<E: Encoded>(batch: &GetShards) -> E {
+        encode_message(&Self {
+            reads: batch.0.iter().map(Into::into).collect(),
+        })
+    }
+
+    fn decode(bytes: impl Buf) -> Parsed<GetShards> {
+        let reads: Vec<GetShard> = parse_all("reads", decode_message::<Self>(bytes)?.reads)?;
+        if !GetShards::fits(reads.iter()) {
+            return Err(InvalidField::new("reads", "exceed the limits of one call"));
+        }
+        Ok(GetShards(reads))
+    }
+}
+
+impl Codec<Vec<Option<ShardData>>> for v1::GetShardsResponse {
+    fn encode<E: Encoded>(shards: &Vec<Option<ShardData>>) -> E {
+        let encode = |shard: &Option<ShardData>| shard.as_ref().map(Into::into).unwrap_or_default();
+        encode_message(&Self {
+            shards: shards.iter().map(encode).collect(),
+        })
+    }
+
+    fn decode(bytes: impl Buf) -> Parsed<Vec<Option<ShardData>>> {
+        let shards = decode_message::<Self>(bytes)?.shards.into_iter();
+        shards
+            .map(|shard| shard.header.is_some().then(|| shard.try_into()).transpose())
+            .collect()
     }
 }
 

@@ -48,6 +48,23 @@ pub struct GetShard {
     pub relay: bool,
 }
 
+/// Several small reads in one call.
+#[derive(Debug, Clone)]
+pub struct GetShards(pub Vec<GetShard>);
+
+impl GetShards {
+    pub const READS_MAX: usize = 32;
+    /// The most that the reads can request together.
+    pub const BYTES_MAX: u64 = 512 << 10;
+
+    /// Returns whether `reads` are within the limits of one call.
+    pub fn fits<'a>(reads: impl Iterator<Item = &'a GetShard> + Clone) -> bool {
+        let lengths = reads.map(|get| get.len_bytes);
+        lengths.clone().count() <= Self::READS_MAX
+            && lengths.fold(0, u64::saturating_add) <= Self::BYTES_MAX
+    }
+}
+
 /// A request to check a range of a shard without returning it.
 #[derive(Debug, Clone)]
 pub struct CheckShard(pub GetShard);

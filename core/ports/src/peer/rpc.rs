@@ -37,9 +37,10 @@ use super::{
     codec::{Boxed, Codec, Converted, Encoded, Generated},
     macros::declare_rpcs,
     messages::{
-        Accepted, CheckShard, Find, FindOutdated, FindPage, Freshness, GetShard, InitCluster,
-        JoinResult, List, ListPage, Locate, LocateResult, Lookup, LookupResult, NodeStatus,
-        OutdatedPage, PutShard, ShardData, ShardVerification, TransferLeader, VerifyShards,
+        Accepted, CheckShard, Find, FindOutdated, FindPage, Freshness, GetShard, GetShards,
+        InitCluster, JoinResult, List, ListPage, Locate, LocateResult, Lookup, LookupResult,
+        NodeStatus, OutdatedPage, PutShard, ShardData, ShardVerification, TransferLeader,
+        VerifyShards,
     },
     site_cache::{ListCachedShards, OfferShards, ProbeCache, ReportStudyUse},
     spec::{ActorUse, Authorization, Check, Effect, Lane, PolicyFreshness, Spec},
@@ -82,6 +83,13 @@ declare_rpcs! {
         GetShard = "/pacsvault.internal.v1.Shards/GetShard" {
             request: GetShard as Converted<v1::GetShardRequest>,
             reply: Box<ShardData> as v1::GetShardReply,
+            roles: RoleRule::READ_SHARDS, permission: Permission::READ, check: AnyTenant,
+            effect: ReadOnly, policy: Recent, actor: Always, lane: Bulk,
+        }
+        /// Reads several small shards. The transport turns it into [`Request::GetShard`] requests.
+        GetShards = "/pacsvault.internal.v1.Shards/GetShards" {
+            request: GetShards as v1::GetShardsRequest,
+            reply: Vec<Option<ShardData>> as v1::GetShardsResponse,
             roles: RoleRule::READ_SHARDS, permission: Permission::READ, check: AnyTenant,
             effect: ReadOnly, policy: Recent, actor: Always, lane: Bulk,
         }

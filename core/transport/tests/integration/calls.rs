@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::{StreamExt, stream};
+use futures::{FutureExt, StreamExt, future::join_all, stream};
 use pacsvault_model::{
     catalog::{Command, Outcome, command::JoinNode},
     ids::{Digest, Incarnation, LogIndex, NodeId, ShardIndex, VersionNumber, VolumeId},
@@ -18,8 +18,8 @@ use pacsvault_model::{
     wire::{Proposal, v1},
 };
 use pacsvault_ports::peer::{
-    Class, ErrorCode, Freshness, GetShard, JoinResult, List, ListScope, Lookup, LookupResult, Peer,
-    Principal, Reply, Request, RequestError, Target, TransferLeader,
+    Class, ErrorCode, Freshness, GetShard, GetShards, JoinResult, List, ListScope, Lookup,
+    LookupResult, Peer, Principal, Reply, Request, RequestError, Target, TransferLeader,
 };
 use pacsvault_proto::internal::v1::shards_client::ShardsClient;
 use pacsvault_security::Role;
@@ -123,6 +123,47 @@ async fn shards_of_any_size_travel_unchanged() {
         fixture.echo.callers.lock()[0],
         Principal::Node("node-2".parse().expect("a name"))
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn batched_reads_have_their_own_results() {
+    let fixture = start_fixture().await;
+    let error = RequestError::new(Class::Corrupt, ErrorCode::ShardCorrupt, "damaged");
+    *fixture.echo.error.lock() = Some(error.clone());
+    let get = |len_bytes| GetShard {
+        volume: VolumeId([9; 16]),
+        id: shard_header(1).id,
+        offset_bytes: 0,
+        len_bytes,
+        background: false,
+        relay: false,
+    };
+    let read = async |len_bytes| match fixture.call(Request::GetShard(get(len_bytes))).await? {
+        Reply::GetShard(shard) => Ok::<_, RequestError>(shard.data.len() as u64),
+        _ => panic!("expected a GetShard response"),
+    };
+    // The reads exceed each limit of a batch.
+    let lengths = Vec::from_iter((0..100).chain(200_000..200_010));
+    let results = join_all(lengths.iter().copied().map(read)).await;
+    assert_eq!(results[0], Err(error));
+    assert!(
+        results
+            .into_iter()
+            .flatten()
+            .eq(lengths[1..].iter().copied())
+    );
+    // Only the failed read of a batch is repeated.
+    assert_eq!(fixture.echo.requests.lock().len(), lengths.len() + 1);
+
+    let mut canceled = Box::pin(read(1));
+    let mut joined = Box::pin(read(2));
+    assert!(canceled.as_mut().now_or_never().is_none() && joined.as_mut().now_or_never().is_none());
+    drop(canceled);
+    assert_eq!(joined.await, Ok(2));
+
+    let too_large = Request::GetShards(GetShards(vec![get(u64::MAX); 2]));
+    let error = fixture.call(too_large).await.expect_err("it is rejected");
+    assert_eq!(error.code, ErrorCode::InvalidArgument);
 }
 
 #[tokio::test(flavor = "multi_thread")]

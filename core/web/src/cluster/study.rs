@@ -208,14 +208,14 @@ pub(super) async fn object(
             .iter()
             .map(|stripe| view_json::stripe(stripe, &layout))
             .collect();
-        let empty_details = || Details {
+        let empty_details = Details {
             digest: Digest([0; 32]),
             document: None,
             attributes: Vec::new(),
         };
         let mut receipt = view_json::receipt(&Receipt::with_current_durability(
             &version,
-            &version.details.clone().unwrap_or_else(empty_details),
+            version.details.as_deref().unwrap_or(&empty_details),
             &layout,
         ));
         if let Value::Object(fields) = &mut receipt {
@@ -324,14 +324,14 @@ mod tests {
             highest_version: None,
             settings: pacsvault_model::wire::v1::VersionSettings::default(),
             relocations: BTreeMap::new(),
-            details: Some(Details {
+            details: Some(Arc::new(Details {
                 digest: Digest([8; 32]),
                 document: None,
                 attributes: vec![Attribute {
                     tag: 0x0010_0010,
                     value: "Doe^Jane".to_owned(),
                 }],
-            }),
+            })),
         }
     }
 

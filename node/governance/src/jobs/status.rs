@@ -68,7 +68,7 @@ pub async fn list_jobs(
     // When a client learns that its job has ended, no gateway may still use an earlier view.
     if jobs.iter().any(|job| {
         job.id == request.id
-            && matches!(job.kind(), JobKind::Erase | JobKind::Move)
+            && matches!(job.kind(), JobKind::Delete | JobKind::Erase | JobKind::Move)
             && job.state() != JobState::Running
     }) {
         node.parts.env.sleep(LEASE_WAIT).await;

@@ -41,9 +41,10 @@ pub fn read_member(
     let mut content = Vec::new();
     for piece in stored.chunks(piece_bytes) {
         decoder.push(piece);
-        while let Some(block) = decoder.pop()? {
-            assert!((1..=BLOCK_BYTES).contains(&block.len()));
-            content.extend(block);
+        let mut length = content.len();
+        while decoder.pop(&mut content)? {
+            assert!((1..=BLOCK_BYTES).contains(&(content.len() - length)));
+            length = content.len();
         }
     }
     decoder.finish()?;

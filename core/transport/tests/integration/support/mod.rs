@@ -29,9 +29,10 @@ use pacsvault_ports::{
     BoxFuture,
     kv::CheckpointFile,
     peer::{
-        Accepted, Class, CollectionRow, ErrorCode, JoinResult, ListPage, ListScope, LookupResult,
-        Method, NodeStatus, Principal, PutShard, Reply, Request, RequestError, Service, ShardData,
-        ShardVerification, Target, TransferLeader, VerifyShards, VolumeStatus, Warning,
+        Accepted, Class, CollectionRow, ErrorCode, GetShard, JoinResult, ListPage, ListScope,
+        LookupResult, Method, NodeStatus, Principal, PutShard, Reply, Request, RequestError,
+        Service, ShardData, ShardVerification, Target, TransferLeader, VerifyShards, VolumeStatus,
+        Warning,
     },
 };
 use pacsvault_security::{Authority, Credentials, Role, pki};
@@ -326,7 +327,7 @@ pub const UNRESPONSIVE_NODE: NodeId = NodeId(404);
 pub const FAILING_NODE: NodeId = NodeId(403);
 
 /// A service that records each request and derives the response from it, so that tests can check
-/// what was transmitted. [`UNRESPONSIVE_NODE`] and [`FAILING_NODE`] trigger failures, and
+/// what was transmitted. [`UNRESPONSIVE_NODE`], [`FAILING_NODE`] and an empty read trigger failures, and
 /// `ReadIndex` never gets a response.
 #[derive(Default)]
 pub struct EchoService {
@@ -371,7 +372,8 @@ impl Service for EchoService {
             return Box::pin(std::future::pending());
         }
         let reply = match &request {
-            Request::TransferLeader(TransferLeader { to: FAILING_NODE }) => Err(self
+            Request::TransferLeader(TransferLeader { to: FAILING_NODE })
+            | Request::GetShard(GetShard { len_bytes: 0, .. }) => Err(self
                 .error
                 .lock()
                 .clone()
