@@ -1,14 +1,15 @@
 #!/usr/bin/env bash
 # Runs a small Ceph cluster on 127.0.0.1 for comparative benchmarks: one monitor, one manager and six OSDs on six hosts in three zones.
 # The pool is erasure coded 4+2, with one shard per host. The disks are fully prewritten files, which gives BlueStore its best
-# performance. Encryption and authentication are disabled. CEPH_OSD_GIB sets the size of each disk, 4 GiB by default.
+# performance. Encryption, authentication, debug logs and operation tracking are disabled.
+# CEPH_OSD_GIB sets the size of each disk, 4 GiB by default.
 #
-# usage: tests/ceph.sh up DIR    creates and starts the cluster in about 90 s; DIR/pids lists its processes
+# usage: tests/ceph.sh up DIR    creates and starts the cluster in about 90 s
 #        tests/ceph.sh s3 DIR    adds radosgw with a 4+2 data pool; its URL is in DIR/s3-url, and the access key and secret are `bench`
 #        tests/ceph.sh down DIR  stops the cluster and removes DIR
 # Needs Debian's ceph-mon, ceph-mgr, ceph-osd, ceph-common and uuid-runtime; for s3 also radosgw.
 set -euo pipefail
-[ $# -eq 2 ] || { sed -n '2,9s/^# \{0,1\}//p' "$0" >&2; exit 2; }
+[ $# -eq 2 ] || { sed -n '2,10s/^# \{0,1\}//p' "$0" >&2; exit 2; }
 dir=$2
 ceph() { command ceph -c "$dir/ceph.conf" --connect-timeout 20 "$@"; }
 
@@ -61,6 +62,15 @@ osd_memory_target = 1073741824
 bluestore_block_size = $((gib << 30))
 mon_data_avail_crit = 1
 osd_pool_default_pg_num = 8
+debug_ms = 0/0
+debug_osd = 0/0
+debug_bluestore = 0/0
+debug_bluefs = 0/0
+debug_bdev = 0/0
+debug_rocksdb = 0/0
+debug_optracker = 0/0
+osd_enable_op_tracker = false
+osd_op_num_shards = 2
 osd_pool_default_pg_autoscale_mode = off
 CONF
     monmaptool --create --clobber --add a "127.0.0.1:$port" --fsid "$fsid" "$dir/monmap" >/dev/null

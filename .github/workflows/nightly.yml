@@ -32,3 +32,23 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       - run: cargo xtask ${{ matrix.task }} --full
+
+  benchmark:
+    name: Compare the speed with that of a week ago
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    container:
+      image: rust:1.100-bookworm
+      options: --privileged --init --shm-size 2g
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      - name: Build the baseline
+        run: |
+          git worktree add ../baseline "$(git rev-list -1 --before=1.week HEAD)"
+          cd ../baseline
+          cargo xtask bench --transfer-only --rounds 1 --seconds 1
+      - run: cargo xtask bench --baseline ../baseline/target/benchmark

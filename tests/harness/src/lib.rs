@@ -18,4 +18,4 @@ pub use dev::{DEV_PORT_COUNT, DevCluster};
 pub use gateway::{ALLOW_UNLISTED, Gateway, peer_config};
 pub use http::http_get;
 pub use ports::free_ports;
-pub use process::{cpu_seconds, output, resident_bytes, send_signal, wait_for_exit};
+pub use process::{output, resident_bytes, send_signal, wait_for_exit};

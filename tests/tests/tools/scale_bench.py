@@ -27,7 +27,8 @@ from scale_archive import BLOCK_STUDIES, FIRST_ADDED, Study, files
 from scale_clients import RETRIEVALS, SEARCHES, STORES, UPDATES, Client
 from scale_cluster import TASK_TIMEOUT_S, ScaleCluster, allocated_bytes, usage_of
 from scale_report import Results
-from study_clients import AE_TITLE, DESTINATION_PORTS, DISCARD, gateway, start_orthanc, start_process
+from study_clients import AE_TITLE, DESTINATION_PORTS, DISCARD, gateway, start_process
+from study_peers import start_orthanc
 from testbed import Testbed, UniformNetwork, metric, peer_config
 
 EXAMPLES = """examples:

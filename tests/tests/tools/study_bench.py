@@ -1,10 +1,12 @@
-"""Stores and retrieves CT studies through the gateway over delayed, limited and lossy links, and compares with Orthanc.
+"""Stores and retrieves CT studies through the gateway over delayed, limited and lossy links, and compares with Orthanc
+on one disk and on a replicated PostgreSQL.
 
 docs/evaluation/benchmarks.md has the latest results.
 """
 
 import argparse
 import contextlib
+import itertools
 import json
 import os
 import statistics
@@ -17,8 +19,9 @@ from pathlib import Path
 from injector.system import run
 from real_images import insert_ct_pixels
 from study_clients import AE_TITLE, ASSOCIATIONS, DESTINATION_PORTS, Clients, Study
-from study_clients import gateway, start_orthanc, store, store_in_parallel
-from study_report import LIMITED_MBIT_PER_S, NEAR_ROUND_TRIP_MS, OPERATIONS, TARGET_ROUND_TRIP_MS
+from study_clients import gateway, store, store_in_parallel
+from study_peers import start_orthanc, start_replicated_orthanc, with_children
+from study_report import FAR_ROUND_TRIP_MS, LIMITED_MBIT_PER_S, NEAR_ROUND_TRIP_MS, OPERATIONS, TARGET_ROUND_TRIP_MS
 from study_report import Case, Results, format_tables, plot
 from study_trials import TRIALS, cpu_seconds, noise_image
 from testbed import MANUAL_PACKING, SITE_CACHE, SITES, Testbed, UniformNetwork, peer_config
@@ -56,14 +59,19 @@ class Benchmark:
         self.network = UniformNetwork()
         self.options = options
         self.cleanup = cleanup
-        self.directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(dir=options.out)))
+        self.directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(dir=options.out, ignore_cleanup_errors=True)))
         self.results = Results()
         self.retrievals = [part for part in RETRIEVALS if part in options.parts]
-        self.is_reading = bool(self.retrievals) or "open" in options.parts
+        self.is_reading = bool(self.retrievals) or not {"open", "first"}.isdisjoint(options.parts)
         self.builds = {"": options.binaries} | ({"baseline": options.baseline} if options.baseline else {})
         self.testbeds = {}
         self.clients = Clients(cleanup, self.directory, max(options.slices, WARM_UP_SLICES), DESTINATION_PORTS)
-        self.orthanc, self.orthanc_process = start_orthanc(cleanup, self.directory)
+        # The server and the processes of each other archive.
+        self.peers = {}
+        if options.peers:
+            server, process = start_orthanc(cleanup, self.directory)
+            self.peers["orthanc"] = server, [process]
+            self.peers["replicated"] = start_replicated_orthanc(cleanup, self.directory, self.network)
 
         run(f"'{options.binaries}/pacsvault' study generate --slices 3", self.directory / "templates")
         templates = sorted(self.directory.glob("templates/*.dcm"))
@@ -111,12 +119,14 @@ class Benchmark:
             rounds = self.options.rounds if is_target else self.options.other_rounds
             self.measure_rates(RETRIEVALS + STORES, rounds, round_trip_ms)
         self.measure_rates(["open", "ingest"], self.options.rounds, TARGET_ROUND_TRIP_MS, LIMITED_MBIT_PER_S)
+        if "first" in parts:
+            self.measure_first_frames()
         if "adapt" in parts:
             self.measure_adaptation()
 
     def load_studies(self):
         progress("Storing the studies")
-        servers = [self.orthanc, *(gateway(testbed, "a") for testbed in self.testbeds.values())]
+        servers = [server for server, _ in self.peers.values()] + [gateway(testbed, "a") for testbed in self.testbeds.values()]
         paths = self.warm_up_study.paths + self.studies["unpacked"].paths
         with ThreadPoolExecutor() as pool:
             list(pool.map(lambda server: store(server, paths, as_new_study=False), servers))
@@ -139,7 +149,7 @@ class Benchmark:
             for site in sites_by_role(testbed).values():
                 store(gateway(testbed, site), self.warm_up_study.paths)
             if self.is_reading:
-                for server in [self.orthanc, *(gateway(testbed, site) for site in SITES)]:
+                for server in [server for server, _ in self.peers.values()] + [gateway(testbed, site) for site in SITES]:
                     self.clients.wado(server, self.warm_up_study)
 
     def record(self, case, sample):
@@ -162,12 +172,13 @@ class Benchmark:
         """Records one transfer with its CPU time and its traffic."""
         study = self.studies[case.variant or "unpacked"]
         testbed = self.testbeds[case.build]
-        server = self.orthanc
-        groups = {"cpu_ms": [self.orthanc_process]}
-        if case.site != "orthanc":
+        if case.site in self.peers:
+            server, processes = self.peers[case.site]
+            groups = {"cpu_ms": with_children(processes)}
+        else:
             site = sites_by_role(testbed).get(case.site, CACHE_SITE)
             server = gateway(testbed, site)
-            groups["cpu_ms"] = [host.process for host in testbed.select()]
+            groups = {"cpu_ms": [host.process for host in testbed.select()]}
             groups["gateway_cpu_ms"] = [testbed.gateway(site).process]
             groups["network_cpu_ms"] = self.network.delay_lines
         bytes_before = self.network.inter_site_bytes()
@@ -179,7 +190,7 @@ class Benchmark:
         time.sleep(case.round_trip_ms / 1000)
         for name, processes in groups.items():
             sample[name] = (cpu_seconds(processes) - cpu_before[name]) * 1000 / count
-        if case.site != "orthanc" and case.operation not in ("small", "radiograph"):
+        if case.site not in self.peers and case.operation not in ("small", "radiograph"):
             sample["inter_site_ratio"] = (self.network.inter_site_bytes() - bytes_before) / (count * study.data_set_bytes)
         self.record(case, sample)
 
@@ -191,9 +202,9 @@ class Benchmark:
             self.measure(Case(TARGET_ROUND_TRIP_MS, "wado", "filling", state))
 
     def cases(self, operation, round_trip_ms, is_limited):
-        """Yields the cases of one round, in which Orthanc and the builds alternate."""
+        """Yields the cases of one round, in which the peers and the builds alternate."""
         if not is_limited:
-            yield Case(round_trip_ms, operation, "orthanc")
+            yield from (Case(round_trip_ms, operation, peer) for peer in self.peers)
         for state in [""] if operation in (*STORES, "ingest") else self.studies:
             for role in ["leader", "other"] if operation in ("store", "wado") else ["other"]:
                 yield from (Case(round_trip_ms, operation, role, state, build) for build in self.builds)
@@ -207,6 +218,16 @@ class Benchmark:
         for operation in operations:
             for case in rounds * list(self.cases(operation, round_trip_ms, bool(mbit_per_s))):
                 self.measure(case)
+
+    def measure_first_frames(self):
+        """Opens each study once on new gateways. The growth of that time with the latency counts the round trips."""
+        for round_trip_ms in self.options.rounds * [NEAR_ROUND_TRIP_MS, FAR_ROUND_TRIP_MS]:
+            self.set_links(round_trip_ms)
+            for state, role, build in itertools.product(self.studies, ["leader", "other"], self.builds):
+                # This opens the connections and their congestion windows. The gateway keeps nothing of the study.
+                testbed = self.testbeds[build]
+                self.clients.wado(gateway(testbed, sites_by_role(testbed)[role]), self.studies[state])
+                self.measure(Case(round_trip_ms, "first", role, state, build))
 
     def measure_adaptation(self):
         """Raises the latency under a running gateway, and waits until it stores as fast as a newly started one."""
@@ -251,7 +272,8 @@ def parse_options():
     add("--other-rounds", type=count, default=1, help="rounds at the other latencies (default: %(default)s)")
     add("--slices", type=count, default=500, help="slices in each study (default: %(default)s)")
     add("--store-slices", type=count, default=100, help="how many of them a timed C-STORE sends (default: %(default)s)")
-    add("--baseline", type=path, metavar="DIR", help="alternate with the binaries in this directory")
+    add("--baseline", type=path, metavar="DIR", help="alternate with the binaries in this directory, and fail if those are faster")
+    add("--no-peers", dest="peers", action="store_false", help="do not measure Orthanc")
     add("--out", type=path, metavar="DIR", help="where to write the results (default: target/bench-studies)")
     add("--json", action="store_true", help="print JSON instead of tables")
     # `cargo xtask` sets these options.
@@ -273,7 +295,8 @@ def main():
     with contextlib.ExitStack() as cleanup:
         benchmark = Benchmark(options, cleanup)
         benchmark.run()
-    report = {"options": vars(options), "results": benchmark.results.rows(), "targets": benchmark.results.targets()}
+    results = benchmark.results
+    report = {"options": vars(options), "results": results.rows(), "means": results.means(), "targets": results.targets()}
     report_json = json.dumps(report, indent=1, default=str)
     tables = format_tables(report)
     (options.out / "studies.json").write_text(report_json)
@@ -281,6 +304,8 @@ def main():
     (options.out / "studies.svg").write_text(plot(report["results"]))
     print(report_json if options.json else tables)
     progress(f"Wrote studies.json, studies.md and studies.svg to {options.out}")
+    if regressions := results.regressions():
+        sys.exit(f"error: slower than the baseline: {'; '.join(regressions)}")
 
 
 if __name__ == "__main__":

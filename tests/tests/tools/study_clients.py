@@ -17,7 +17,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pydicom
-from injector.host import http_get
 from injector.system import TIMEOUT_S, wait_until
 from testbed import CLIENT_SUBNET, DICOM_PORT, data_set_of, split_multipart
 
@@ -132,24 +131,6 @@ def start_process(cleanup, command, log_path):
     return process
 
 
-def start_orthanc(cleanup, directory):
-    modalities = {**DESTINATION_PORTS, AE_TITLE: DESTINATION_PORTS[DISCARD]}
-    settings = {
-        "StorageDirectory": str(directory / "orthanc"),
-        "HttpPort": 8042,
-        "DicomPort": DICOM_PORT,
-        "MaximumPduLength": 131072,
-        "DicomModalities": {name: [name, "127.0.0.1", port] for name, port in modalities.items()},
-        "Plugins": [os.environ["PACSVAULT_TEST_ORTHANC_DICOMWEB"]],
-    }
-    path = directory / "orthanc.json"
-    path.write_text(json.dumps(settings))
-    process = start_process(cleanup, ["Orthanc", path], path.with_suffix(".log"))
-    server = Server(f"127.0.0.1:{settings['DicomPort']}", f"127.0.0.1:{settings['HttpPort']}", is_orthanc=True)
-    wait_until("Orthanc", lambda: http_get(server.web, "/system")[0] == 200)
-    return server, process
-
-
 def send_request(connection, path, part_type, headers=None):
     headers = (headers or {}) | {"Accept": f'multipart/related; type="{part_type}"; transfer-syntax=*'}
     connection.request("GET", path, headers=headers)
@@ -219,6 +200,21 @@ class Clients:
             (frame,) = split_multipart(bytes(bodies[uid]), len(bodies[uid]))
             assert frame == data_set[-PIXEL_BYTES:], f"the frame of {uid} differs from the original"
         return {"seconds": seconds}
+
+    def first(self, server, study):
+        """Requests the metadata of the study, and then its first frame."""
+        self._become_new_client()
+        uid = next(iter(study.data_sets))
+        started_at = time.perf_counter()
+        with self._connect(server) as connection:
+            connection.request("GET", f"/dicom-web/studies/{study.uid}/metadata", headers=server.web_headers)
+            metadata = connection.getresponse().read()
+            path = f"/dicom-web/studies/{study.uid}/series/{study.uid}.1/instances/{uid}/frames/1"
+            body = send_request(connection, path, "application/octet-stream", server.web_headers).read()
+        seconds = time.perf_counter() - started_at
+        assert len(json.loads(metadata)) == len(study.paths), metadata[:1000]
+        assert study.data_sets[uid][-PIXEL_BYTES:] in body, f"the frame of {uid} differs from the original"
+        return {"seconds": seconds, "first_image_ms": seconds * 1000}
 
     def move(self, server, study):
         self.discard_log.write_text("")

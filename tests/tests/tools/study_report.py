@@ -7,10 +7,14 @@ from typing import NamedTuple
 TARGET_ROUND_TRIP_MS = 20
 # Most hospitals' data centers are this close.
 NEAR_ROUND_TRIP_MS = 2
+FAR_ROUND_TRIP_MS = 52
 LIMITED_MBIT_PER_S = 100
+# An operation has regressed if the geometric mean of its ratios to the baseline is lower.
+BASELINE_RATIO_MIN = 0.8
 OPERATIONS = {
     "wado": "WADO-RS study",
     "viewer": "Viewer, six connections",
+    "first": "Metadata and first frame",
     "move": "C-MOVE",
     "get": "C-GET",
     "store": "C-STORE, one association",
@@ -31,19 +35,29 @@ OPERATIONS = {
 }
 SITES = {
     "orthanc": "Orthanc",
+    "replicated": "Replicated Orthanc",
     "leader": "Leader's site",
     "other": "Another site",
     "cached": "Site cache",
     "filling": "Empty site cache",
 }
+# Each ratio divides by the result of the case with these changes.
+RATIOS = {
+    "baseline_ratio": {"build": "baseline"},
+    "orthanc_ratio": {"site": "orthanc", "variant": "", "build": ""},
+    "replicated_ratio": {"site": "replicated", "variant": "", "build": ""},
+}
 COLUMNS = {
     "images_per_s": "Images/s",
     "baseline_ratio": "Relative to the baseline",
     "orthanc_ratio": "Relative to Orthanc",
+    "replicated_ratio": "Relative to replicated Orthanc",
     "cpu_ms": "CPU ms per image",
     "first_image_ms": "First image, ms",
+    "round_trips": "Round trips",
     "inter_site_ratio": "Inter-site bytes per byte",
 }
+MEANS = ["images_per_s", *RATIOS, "cpu_ms"]
 MEASURES = COLUMNS | {
     "disk_ratio": "Disk bytes per byte",
     "raft_entries": "Raft entries per image",
@@ -52,28 +66,19 @@ MEASURES = COLUMNS | {
     "latency_ratio": "Latency relative to normal",
     "adaptation_s": "Seconds to adapt",
 }
-# The operation, the measure, the comparison, the required value and the goal. The baseline is the last commit
-# without open packs.
+# The operation, the measure, the comparison, the required value and the goal.
 NEAR_TARGETS = [
-    ("store", "baseline_ratio", "≥", 1.4, None),
+    ("first", "round_trips", "≤", 4, 2),
     ("store", "orthanc_ratio", "≥", None, 1),
-    ("parallel", "baseline_ratio", "≥", 1.3, None),
     ("parallel", "orthanc_ratio", "≥", None, 1),
-    ("small", "baseline_ratio", "≥", 1.6, 4),
-    ("radiograph", "baseline_ratio", "≥", 0.9, None),
-    ("s3", "baseline_ratio", "≥", 0.9, None),
 ]
 TARGETS = [
-    ("traffic", "baseline_ratio", "≤", 0.5, 0.25),
     ("traffic", "raft_entries", "≤", 0.2, 0.05),
     ("traffic", "inter_site_ratio", "≤", 0.4, 0.3),
     ("traffic", "disk_ratio", "≤", 0.5, None),
     ("disk", "disk_ratio", "≤", 0.7, 0.5),
-    ("store", "baseline_ratio", "≥", 1.5, None),
     ("store", "leader_ratio", "≥", 0.9, None),
     ("store", "images_per_s", "≥", None, 42),
-    ("wado", "baseline_ratio", "≥", 0.9, None),
-    ("packed", "baseline_ratio", "≥", 0.9, None),
     ("packing", "images_per_s", "≥", 20, 50),
     ("link", "link_share", "≥", 0.7, 0.9),
     ("loss", "latency_ratio", "≤", 2, 1.2),
@@ -82,7 +87,7 @@ TARGETS = [
     ("wado", "inter_site_ratio", "≤", 0.55, 0.5),
     ("adapt", "adaptation_s", "≤", 30, None),
 ]
-COLORS = {"orthanc": "#666666", "leader": "#d55e00", "other": "#0072b2", "cached": "#009e73"}
+COLORS = {"orthanc": "#666666", "replicated": "#cc79a7", "leader": "#d55e00", "other": "#0072b2", "cached": "#009e73"}
 PANEL_WIDTH = 320
 PANEL_HEIGHT = 270
 AXIS_WIDTH = 240
@@ -114,10 +119,13 @@ class Results:
         return statistics.median(sample[name] for sample in self.samples[case])
 
     def ratio(self, case, **changes):
-        """Divides the result of `case` by that of a related case. Returns None if the latter was not measured."""
+        """Divides the speed of `case` by that of a related case. Returns None if the latter was not measured."""
         other = case._replace(**changes)
-        name = "cpu_ms" if case.operation == "traffic" else "images_per_s"
-        return self.median(case, name) / self.median(other, name) if other in self.samples else None
+        if other not in self.samples:
+            return None
+        if case.operation == "traffic":
+            return self.median(other, "cpu_ms") / self.median(case, "cpu_ms")
+        return self.median(case, "images_per_s") / self.median(other, "images_per_s") if "images_per_s" in self.samples[case][0] else None
 
     def cases(self):
         return sorted(self.samples, key=lambda case: (list(OPERATIONS).index(case.operation), case))
@@ -127,11 +135,32 @@ class Results:
         for case in self.cases():
             samples = self.samples[case]
             medians = {name: self.median(case, name) for name in samples[0]}
-            medians["orthanc_ratio"] = self.ratio(case, site="orthanc", variant="", build="")
+            medians |= {name: self.ratio(case, **changes) for name, changes in RATIOS.items()}
             medians["leader_ratio"] = self.ratio(case, site="leader")
-            medians["baseline_ratio"] = self.ratio(case, build="baseline")
+            if (case.operation, case.round_trip_ms) == ("first", NEAR_ROUND_TRIP_MS):
+                # Noise only adds time.
+                cases = [case, case._replace(round_trip_ms=FAR_ROUND_TRIP_MS)]
+                near_ms, far_ms = (min(sample["first_image_ms"] for sample in self.samples[case]) for case in cases)
+                medians["round_trips"] = round((far_ms - near_ms) / (FAR_ROUND_TRIP_MS - NEAR_ROUND_TRIP_MS), 1)
             rows.append({**case._asdict(), **medians, "samples": samples})
         return rows
+
+    def means(self):
+        """Returns the geometric means of each operation over its variants and latencies, outside the leader's site."""
+        groups = {}
+        for row in self.rows():
+            if row["site"] not in ("leader", "cached", "filling"):
+                system = row["build"] or (row["site"] if row["site"] in ("orthanc", "replicated") else "")
+                groups.setdefault((row["operation"], system), []).append(row)
+        return [
+            {"operation": operation, "system": system}
+            | {name: statistics.geometric_mean(row[name] for row in rows) for name in MEANS if all(row.get(name) for row in rows)}
+            for (operation, system), rows in groups.items()
+        ]
+
+    def regressions(self):
+        means = self.means()
+        return [OPERATIONS[row["operation"]] for row in means if not row["system"] and row.get("baseline_ratio", 1) < BASELINE_RATIO_MIN]
 
     def targets(self):
         rows = [row for row in self.rows() if has_targets(row)]
@@ -192,12 +221,16 @@ def format_tables(report):
         labels = [OPERATIONS[row["operation"]], f"{row['round_trip_ms']} ms", describe(row["site"], row["variant"], row["build"])]
         if any(map(row.get, COLUMNS)):
             results.append(labels + [format_number(row.get(name)) for name in COLUMNS])
+    means = [["Geometric mean", "System", *map(COLUMNS.get, MEANS)]]
+    for row in report["means"]:
+        labels = [OPERATIONS[row["operation"]], SITES.get(row["system"], row["system"])]
+        means.append(labels + [format_number(row.get(name)) for name in MEANS])
     targets = [["Operation", "Round trip", "Case", "Measure", "Result", "Required", "Goal"]]
     for row in report["targets"]:
         limits = [format_limit(row["required"]), format_limit(row["goal"])]
         targets.append([*row["labels"], format_number(row["value"]), *limits])
     header = "Machine:  {machine}\nCommit:   {commit}\nBinaries: {binaries}\nSlices:   {slices}\n"
-    return "\n".join([header.format(**report["options"]), format_table(results), format_table(targets)])
+    return "\n".join([header.format(**report["options"]), format_table(results), format_table(means), format_table(targets)])
 
 
 def svg_text(x, y, text, attributes='text-anchor="middle"'):

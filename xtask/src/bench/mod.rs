@@ -2,6 +2,7 @@
 //! description of the machine and the Git commit.
 
 mod ceph;
+mod comparison;
 mod migration;
 mod object_storage;
 mod packs;
@@ -13,6 +14,7 @@ mod workload;
 use std::{
     fs::File,
     io::{self, Read},
+    path::PathBuf,
     process::{Command, Stdio},
     time::Duration,
 };
@@ -21,8 +23,13 @@ use anyhow::ensure;
 use clap::{Args, Subcommand, ValueEnum};
 use pacsvault_harness::resident_bytes;
 
-use self::workload::{
-    Measurement, WORKLOADS, measure_transfer, median, print_header, start_cluster,
+use self::{
+    ceph::Ceph,
+    comparison::System,
+    workload::{
+        Measurement, WORKLOADS, measure_round, measure_transfer, median, print_header,
+        start_cluster,
+    },
 };
 use crate::{build::Build, setup, tools};
 
@@ -33,7 +40,7 @@ pub struct Options {
     #[command(subcommand)]
     benchmark: Option<Benchmark>,
     /// Duration of each measurement, in seconds
-    #[arg(long, default_value_t = 10)]
+    #[arg(long, default_value_t = 4)]
     seconds: u32,
     /// Number of rounds; the median is reported
     #[arg(long, default_value_t = 3)]
@@ -41,6 +48,9 @@ pub struct Options {
     /// Run only a comparison with another system, which must be installed
     #[arg(long = "compare", value_name = "SYSTEM")]
     compare: Option<OtherSystem>,
+    /// Compare the main measures with the binaries in this directory, and fail if those are faster
+    #[arg(long, value_name = "DIR", value_parser = |text: &str| std::fs::canonicalize(text))]
+    baseline: Option<PathBuf>,
     /// Run only the put and get benchmarks
     #[arg(long)]
     transfer_only: bool,
@@ -90,13 +100,14 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         None => {}
     }
     Build::Benchmark.build_product()?;
-    if !options.transfer_only && options.compare.is_none() {
+    if options.compare.is_some() || options.baseline.is_some() {
+        print_header()?;
+        return compare(options);
+    }
+    if !options.transfer_only {
         tools::run(Build::Benchmark.cargo("build").arg("--examples"))?;
     }
     print_header()?;
-    if let Some(OtherSystem::Ceph) = options.compare {
-        return ceph::compare(options.seconds, options.rounds);
-    }
     bench_transfers(options)?;
     if options.transfer_only {
         return Ok(());
@@ -106,6 +117,41 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     println!("\n## Erasure coding, one core");
     let build_dir = tools::target_dir().join(Build::Benchmark.directory_name());
     tools::run(&mut Command::new(build_dir.join("examples/codec_bench")))
+}
+
+/// Compares puts and gets with Ceph or a baseline. Without Ceph, also compares S3 and studies.
+fn compare(options: &Options) -> anyhow::Result<()> {
+    let binaries = Build::Benchmark.bin_dir();
+    let seconds = options.seconds;
+    let ceph = options
+        .compare
+        .map(|OtherSystem::Ceph| Ceph::start())
+        .transpose()?;
+    let mut systems: Vec<System<'_>> = vec![("", Box::new(|| measure_round(&binaries, seconds)))];
+    if let Some(ceph) = &ceph {
+        systems.push(("Ceph", Box::new(|| ceph.measure_round(seconds))));
+    }
+    if let Some(baseline) = &options.baseline {
+        systems.push((
+            "the baseline",
+            Box::new(|| measure_round(baseline, seconds)),
+        ));
+    }
+    let native_ratios = comparison::compare("Put and get", options.rounds, systems)?;
+    let (Some(baseline), None) = (&options.baseline, ceph) else {
+        return Ok(());
+    };
+    let systems: Vec<System<'_>> = vec![
+        ("", Box::new(|| s3::measure_pacsvault(&binaries, 2))),
+        (
+            "the baseline",
+            Box::new(|| s3::measure_pacsvault(baseline, 2)),
+        ),
+    ];
+    let s3_ratios = comparison::compare("S3", options.rounds, systems)?;
+    studies::compare_with_baseline(baseline)?;
+    comparison::check_regression("puts and gets", &native_ratios)?;
+    comparison::check_regression("S3 requests", &s3_ratios)
 }
 
 fn bench_transfers(options: &Options) -> anyhow::Result<()> {
@@ -121,7 +167,7 @@ fn bench_transfers(options: &Options) -> anyhow::Result<()> {
     for workload in &WORKLOADS {
         // Use a new cluster for each workload, so that data from earlier workloads does not
         // accumulate on the disk that all six volumes share.
-        let cluster = start_cluster(2)?;
+        let cluster = start_cluster(&Build::Benchmark.bin_dir(), 2)?;
         let mut rounds = Vec::new();
         for _ in 0..options.rounds {
             rounds.push(measure_transfer(&cluster, workload, options.seconds)?);
@@ -146,7 +192,7 @@ fn bench_transfers(options: &Options) -> anyhow::Result<()> {
 }
 
 fn bench_catalog_commits(options: &Options) -> anyhow::Result<()> {
-    let cluster = start_cluster(1)?;
+    let cluster = start_cluster(&Build::Benchmark.bin_dir(), 1)?;
     println!("\n## Catalog commits, 3 nodes on one disk");
     let mut command = cluster.client();
     command.args([
@@ -166,7 +212,7 @@ fn bench_catalog_commits(options: &Options) -> anyhow::Result<()> {
 /// Measures peak memory while a large file is uploaded through one node. The memory usage of the
 /// node and the client should not depend on the file size.
 fn bench_upload_memory() -> anyhow::Result<()> {
-    let cluster = start_cluster(2)?;
+    let cluster = start_cluster(&Build::Benchmark.bin_dir(), 2)?;
     let initial_bytes = cluster.resident_bytes_max();
     let path = cluster.dir.join("large.bin");
     // Compressible content would not fill the buffers.

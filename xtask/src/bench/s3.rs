@@ -1,7 +1,6 @@
 //! Compares the S3 gateway with another S3 server under the same load from curl.
 //!
-//! The two servers are measured in alternating rounds, and their medians are compared. Every
-//! request must succeed, and every write uses a new key. URLs are presigned, and the signature does
+//! Every request must succeed, and every write uses a new key. URLs are presigned, and the signature does
 //! not cover the payload. The pacsvault cluster is recreated for each round and is stopped while
 //! the other server is measured.
 
@@ -9,9 +8,8 @@ use std::{
     env,
     fs::{self, File},
     io::{self, Read},
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::Command,
-    time::Instant,
 };
 
 use anyhow::{Context, ensure};
@@ -20,8 +18,12 @@ use pacsvault_harness::{Gateway, free_ports};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use super::{ceph::Ceph, workload};
-use crate::tools;
+use super::{
+    ceph::Ceph,
+    comparison::{self, System},
+    workload::{self, Row},
+};
+use crate::{build::Build, tools};
 
 /// The put and get workloads: name, object size in bytes, number of objects, and number of
 /// concurrent clients.
@@ -46,6 +48,9 @@ pub struct Options {
     /// Number of rounds; the median is reported
     #[arg(long, default_value_t = 3)]
     rounds: usize,
+    /// Also compare with the binaries in this directory
+    #[arg(long, value_name = "DIR")]
+    baseline: Option<PathBuf>,
     /// Check that the benchmark runs, using 5% of the load; the results are not meaningful
     #[arg(long)]
     smoke: bool,
@@ -178,14 +183,13 @@ impl<'a> Round<'a> {
     }
 
     /// Sends one request for each target, at most `clients` at a time. A PUT uploads the current
-    /// payload. Returns one line with the status, URL and ETag of each request, and the rate in
-    /// requests per second.
+    /// payload. Returns one line with the status, URL and ETag of each request.
     fn send_requests(
         &self,
         method: &str,
         targets: &[Target],
         clients: u64,
-    ) -> anyhow::Result<(String, f64)> {
+    ) -> anyhow::Result<String> {
         let upload = if method == "PUT" {
             "upload-file = content\n"
         } else {
@@ -215,9 +219,7 @@ impl<'a> Round<'a> {
             "--config",
             "requests",
         ]);
-        let started_at = Instant::now();
         let text = tools::output(&mut curl)?;
-        let rate = workload::to_f64(targets.len() as u64) / started_at.elapsed().as_secs_f64();
         let success_count = text.lines().filter(|line| line.starts_with("200 ")).count();
         ensure!(
             success_count == targets.len(),
@@ -225,7 +227,7 @@ impl<'a> Round<'a> {
             targets.len(),
             self.endpoint.url
         );
-        Ok((text, rate))
+        Ok(text)
     }
 
     /// Replaces the payload with `bytes` random bytes.
@@ -237,11 +239,8 @@ impl<'a> Round<'a> {
         Ok(())
     }
 
-    /// Performs a multipart upload and returns its throughput in MB/s, from the first request to
-    /// the last response.
-    fn measure_multipart_upload(&self, parts: u64) -> anyhow::Result<f64> {
-        self.write_payload(PART_BYTES)?;
-        let started_at = Instant::now();
+    /// Performs a multipart upload in which each part is the current payload.
+    fn upload_in_parts(&self, parts: u64) -> anyhow::Result<()> {
         let post = |query: &str, body: &str| {
             let url = self.presigned_url(
                 "POST",
@@ -268,7 +267,7 @@ impl<'a> Round<'a> {
             path: "/parts".to_owned(),
             query: format!("&partNumber={number}&uploadId={upload_id}"),
         };
-        let (part_responses, _) =
+        let part_responses =
             self.send_requests("PUT", &(1..=parts).map(part).collect::<Vec<_>>(), 4)?;
         let mut parts_xml = String::new();
         for number in 1..=parts {
@@ -290,44 +289,55 @@ impl<'a> Round<'a> {
             response.contains("<CompleteMultipartUploadResult"),
             "the upload was not completed: {response}"
         );
-        Ok(workload::to_f64(parts * PART_BYTES) / 1e6 / started_at.elapsed().as_secs_f64())
+        Ok(())
     }
 
-    /// Runs every workload with its request count divided by `load_divisor`, and returns the name
-    /// and result of each.
-    fn measure(&self, load_divisor: u64) -> anyhow::Result<Vec<(String, f64)>> {
+    /// Runs every workload with its request count divided by `load_divisor`.
+    fn measure(&self, load_divisor: u64) -> anyhow::Result<Vec<Row>> {
         let mut rows = Vec::new();
         for (name, bytes, count, clients) in WORKLOADS {
             self.write_payload(bytes)?;
-            let keys: Vec<Target> = (0..count.div_ceil(load_divisor))
+            let count = count.div_ceil(load_divisor);
+            let keys: Vec<Target> = (0..count)
                 .map(|index| Target {
                     path: format!("/{bytes}-{index}"),
                     query: String::new(),
                 })
                 .collect();
-            let (unit, units_per_request) = if bytes < 64 << 10 {
-                ("requests/s", 1.0)
+            let (unit, units) = if bytes < 64 << 10 {
+                ("request", workload::to_f64(count))
             } else {
-                ("MB/s", workload::to_f64(bytes) / 1e6)
+                ("MB", workload::to_f64(count * bytes) / 1e6)
             };
             for method in ["PUT", "GET"] {
-                let (_, rate) = self.send_requests(method, &keys, clients)?;
-                rows.push((
+                let send = || self.send_requests(method, &keys, clients).map(drop);
+                rows.push(Row::measure(
                     format!("{method} {name} x {clients}, {unit}"),
-                    rate * units_per_request,
-                ));
+                    units,
+                    send,
+                )?);
             }
         }
-        rows.push((
-            "Multipart 16 MiB x 4, MB/s".to_owned(),
-            self.measure_multipart_upload(PART_COUNT.div_ceil(load_divisor))?,
-        ));
-        let pages = (0..LIST_REQUEST_COUNT.div_ceil(load_divisor)).map(|_| Target {
+        self.write_payload(PART_BYTES)?;
+        let parts = PART_COUNT.div_ceil(load_divisor);
+        let megabytes = workload::to_f64(parts * PART_BYTES) / 1e6;
+        let upload = || self.upload_in_parts(parts);
+        rows.push(Row::measure(
+            "Multipart 16 MiB x 4, MB".to_owned(),
+            megabytes,
+            upload,
+        )?);
+        let count = LIST_REQUEST_COUNT.div_ceil(load_divisor);
+        let pages = Vec::from_iter((0..count).map(|_| Target {
             path: String::new(),
             query: "&list-type=2".to_owned(),
-        });
-        let (_, rate) = self.send_requests("GET", &pages.collect::<Vec<_>>(), 4)?;
-        rows.push(("List 1,000 keys x 4, pages/s".to_owned(), rate));
+        }));
+        let list = || self.send_requests("GET", &pages, 4).map(drop);
+        rows.push(Row::measure(
+            "List 1,000 keys x 4, page".to_owned(),
+            workload::to_f64(count),
+            list,
+        )?);
         Ok(rows)
     }
 }
@@ -341,8 +351,8 @@ impl Drop for Round<'_> {
 }
 
 /// Runs one round against a new pacsvault cluster with one gateway.
-fn measure_pacsvault(load_divisor: u64) -> anyhow::Result<Vec<(String, f64)>> {
-    let cluster = workload::start_cluster(2)?;
+pub fn measure_pacsvault(binaries: &Path, load_divisor: u64) -> anyhow::Result<Vec<Row>> {
+    let cluster = workload::start_cluster(binaries, 2)?;
     let port = free_ports(1)?[0];
     let access_key = tools::output(
         cluster
@@ -406,29 +416,20 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         region,
     };
     let load_divisor = if options.smoke { 20 } else { 1 };
-    let mut pacsvault_rounds = Vec::new();
-    let mut other_rounds = Vec::new();
-    for _ in 0..options.rounds {
-        other_rounds.push(Round::begin(&other)?.measure(load_divisor)?);
-        pacsvault_rounds.push(measure_pacsvault(load_divisor)?);
+    let name = options.endpoint.as_deref().unwrap_or("Ceph radosgw");
+    let binaries = Build::Benchmark.bin_dir();
+    let mut systems: Vec<System<'_>> = vec![
+        ("", Box::new(|| measure_pacsvault(&binaries, load_divisor))),
+        (
+            name,
+            Box::new(|| Round::begin(&other)?.measure(load_divisor)),
+        ),
+    ];
+    if let Some(baseline) = &options.baseline {
+        systems.push((
+            "the baseline",
+            Box::new(|| measure_pacsvault(baseline, load_divisor)),
+        ));
     }
-    let name = options.endpoint.as_deref().unwrap_or("Ceph radosgw (4+2)");
-    println!(
-        "\n## S3 comparison with {name}: 3 sites x 2 nodes, 4+2, one gateway; median of {} \
-         alternating rounds",
-        options.rounds
-    );
-    println!(
-        "{:32} {:>9} {:>9} {:>7}",
-        "Workload (size x clients)", "pacsvault", "Other", "Ratio"
-    );
-    for (index, (label, _)) in pacsvault_rounds.first().into_iter().flatten().enumerate() {
-        let [pacsvault_result, other_result] = [&pacsvault_rounds, &other_rounds]
-            .map(|rounds| workload::median(rounds.iter().map(|rows| rows[index].1).collect()));
-        println!(
-            "{label:32} {pacsvault_result:9.1} {other_result:9.1} {:7.2}",
-            pacsvault_result / other_result
-        );
-    }
-    Ok(())
+    comparison::compare("S3", options.rounds, systems).map(drop)
 }

@@ -1,10 +1,12 @@
 //! `bench studies` and `bench scale`, which measure a cluster through its gateways and compare it
 //! with Orthanc. The measurements and their options are in scripts in `tests/tests/tools`.
 
+use std::path::{Path, PathBuf};
+
 use clap::Args;
 
 use super::packs::provide_images;
-use crate::{build::Build, prerequisites, tools};
+use crate::{build::Build, cache, prerequisites, tools};
 
 #[derive(Args)]
 #[command(disable_help_flag = true)]
@@ -24,6 +26,32 @@ pub fn run_scale(options: &Options) -> anyhow::Result<()> {
     run_script("scale_bench.py", "bench-scale", options)
 }
 
+/// Compares the main operations on studies with the binaries in `baseline`, and fails if they are slower.
+pub fn compare_with_baseline(baseline: &Path) -> anyhow::Result<()> {
+    let arguments =
+        "wado move viewer store parallel --latencies 2 --no-peers --baseline".split(' ');
+    let arguments = arguments
+        .map(str::to_owned)
+        .chain([baseline.display().to_string()]);
+    run_transfers(&Options {
+        arguments: arguments.collect(),
+    })
+}
+
+/// Returns a root file system with the latest Orthanc and PostgreSQL, which need a newer C library than
+/// this machine may have.
+fn provide_debian_root() -> anyhow::Result<PathBuf> {
+    const PACKAGES: &str = "--include=orthanc,orthanc-dicomweb,orthanc-postgresql,postgresql";
+    prerequisites::DEBOOTSTRAP.provide()?;
+    cache::entry("debian-testing", PACKAGES, |root| {
+        tools::run(
+            tools::command("debootstrap")
+                .args(["--variant=minbase", PACKAGES, "testing"])
+                .arg(root),
+        )
+    })
+}
+
 fn run_script(script: &str, out_dir: &str, options: &Options) -> anyhow::Result<()> {
     prerequisites::PYTHON.provide()?;
     let mut command = prerequisites::python_command();
@@ -34,8 +62,13 @@ fn run_script(script: &str, out_dir: &str, options: &Options) -> anyhow::Result<
     prerequisites::NETWORK_TOOLS.provide()?;
     prerequisites::NETWORK_FAULTS.provide()?;
     prerequisites::DCMTK.provide()?;
-    prerequisites::ORTHANC.provide()?;
-    prerequisites::ORTHANC_DICOMWEB.provide()?;
+    if !options
+        .arguments
+        .iter()
+        .any(|argument| argument == "--no-peers")
+    {
+        command.env("PACSVAULT_BENCH_DEBIAN_ROOT", provide_debian_root()?);
+    }
     Build::Benchmark.build_product()?;
     command.arg("--binaries").arg(Build::Benchmark.bin_dir());
     command.arg("--out").arg(tools::target_dir().join(out_dir));
