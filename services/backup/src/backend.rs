@@ -7,17 +7,22 @@
 //! - A partial read returns exactly the requested length, or fails.
 
 use std::{
+    collections::BTreeMap,
     io,
     sync::{Arc, OnceLock},
 };
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rustic_core::{
     ALL_FILE_TYPES, BytesList, ErrorKind, FileType, Id, ReadBackend, RusticError, RusticResult,
     WriteBackend,
 };
 
-use crate::store::Store;
+use crate::{parallel, store::Store};
+
+/// The total size of the index files that are read ahead. The smallest ones come first.
+const READ_AHEAD_BYTES_MAX: u64 = 128 << 20;
 
 /// The operations that an open repository permits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,6 +46,8 @@ pub struct Backend {
     pub write_error: OnceLock<String>,
     /// The ID of the first snapshot that was written.
     pub written_snapshot: OnceLock<Id>,
+    /// The index files that were read ahead, until the library requests them.
+    index_files: Mutex<BTreeMap<Id, Bytes>>,
 }
 
 impl Backend {
@@ -51,7 +58,25 @@ impl Backend {
             mode,
             write_error: OnceLock::new(),
             written_snapshot: OnceLock::new(),
+            index_files: Mutex::default(),
         })
+    }
+
+    /// Every backup adds an index file, and the library reads all of them after listing them, but only
+    /// one for each CPU at a time. After an error, it reads them itself and reports the cause.
+    fn read_index_ahead(&self, mut files: Vec<(Id, u32)>) {
+        files.sort_by_key(|(_, size_bytes)| *size_bytes);
+        let mut total_bytes = 0;
+        files.retain(|(_, size_bytes)| {
+            total_bytes += u64::from(*size_bytes);
+            total_bytes <= READ_AHEAD_BYTES_MAX
+        });
+        let read = |(id, _): &(Id, u32)| {
+            let path = self.file_path(FileType::Index, id);
+            self.store.read(&path, None).map(|bytes| (*id, bytes))
+        };
+        let contents = parallel::try_map(&files, self.store.read_concurrency(), read);
+        *self.index_files.lock() = BTreeMap::from_iter(contents.unwrap_or_default());
     }
 
     fn dir(&self, name: &str) -> String {
@@ -91,13 +116,23 @@ impl ReadBackend for Backend {
             ));
         }
         let files = self.store.list(name).map_err(backend_error(name))?;
-        Ok(files
-            .iter()
-            .filter_map(|file| Some((file.name.parse().ok()?, saturate(file.size_bytes))))
-            .collect())
+        let files = Vec::from_iter(
+            files
+                .iter()
+                .filter_map(|file| Some((file.name.parse().ok()?, saturate(file.size_bytes)))),
+        );
+        if kind == FileType::Index {
+            self.read_index_ahead(files.clone());
+        }
+        Ok(files)
     }
 
     fn read_full(&self, kind: FileType, id: &Id) -> RusticResult<Bytes> {
+        if kind == FileType::Index
+            && let Some(bytes) = self.index_files.lock().remove(id)
+        {
+            return Ok(bytes);
+        }
         let path = self.file_path(kind, id);
         self.store.read(&path, None).map_err(backend_error(&path))
     }
@@ -170,5 +205,86 @@ impl WriteBackend for Backend {
                 io::Error::other("only `pacsvault backup forget` can remove files"),
             )),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{ops::Range, time::Duration};
+
+    use parking_lot::Condvar;
+
+    use super::*;
+    use crate::store::{LocalStore, READ_CONCURRENCY, StoredFile};
+
+    /// A store whose reads complete only after [`READ_CONCURRENCY`] of them have started.
+    struct DistantStore {
+        local: LocalStore,
+        started_count: Mutex<usize>,
+        started: Condvar,
+    }
+
+    impl Store for DistantStore {
+        fn create_dir(&self, dir: &str) -> io::Result<()> {
+            self.local.create_dir(dir)
+        }
+
+        fn list(&self, dir: &str) -> io::Result<Vec<StoredFile>> {
+            self.local.list(dir)
+        }
+
+        fn size(&self, path: &str) -> io::Result<Option<u64>> {
+            self.local.size(path)
+        }
+
+        fn read(&self, path: &str, range: Option<Range<u64>>) -> io::Result<Bytes> {
+            let mut count = self.started_count.lock();
+            *count += 1;
+            self.started.notify_all();
+            let is_waiting = |count: &mut usize| *count < READ_CONCURRENCY;
+            let timeout = Duration::from_secs(60);
+            if self
+                .started
+                .wait_while_for(&mut count, is_waiting, timeout)
+                .timed_out()
+            {
+                return Err(io::ErrorKind::TimedOut.into());
+            }
+            self.local.read(path, range)
+        }
+
+        fn add(&self, path: &str, chunks: Vec<Bytes>) -> io::Result<()> {
+            self.local.add(path, chunks)
+        }
+
+        fn remove(&self, path: &str) -> io::Result<()> {
+            self.local.remove(path)
+        }
+    }
+
+    #[test]
+    fn index_files_are_read_once_and_concurrently() {
+        let dir = tempfile::tempdir().expect("a directory is created");
+        let store = Arc::new(DistantStore {
+            local: LocalStore(dir.path().to_owned()),
+            started_count: Mutex::default(),
+            started: Condvar::new(),
+        });
+        let backend = Backend::new(store.clone(), "", AccessMode::Append);
+        let content_of = |id: &Id| Bytes::from(id.to_hex().to_string());
+        let count = READ_CONCURRENCY + 10;
+        for id in std::iter::repeat_with(Id::random).take(count) {
+            let path = backend.file_path(FileType::Index, &id);
+            store
+                .add(&path, vec![content_of(&id)])
+                .expect("the file is added");
+        }
+        for id in backend.list(FileType::Index).expect("the files are listed") {
+            assert_eq!(
+                backend.read_full(FileType::Index, &id).ok(),
+                Some(content_of(&id))
+            );
+        }
+        assert_eq!(*store.started_count.lock(), count);
     }
 }

@@ -19,7 +19,7 @@
 //!
 //! - Storage: `location`, `store` and `remote` access the files of a repository, and `backend`
 //!   adapts them to `rustic_core`. [`environment`] reads the location and password from restic's
-//!   environment variables. `restic` opens the root or a part.
+//!   environment variables. `restic` opens the root or a part. `parallel` overlaps reads.
 //! - Format: [`repository`] opens a repository, [`entry`] describes its snapshots, and [`snapshot`]
 //!   reads one. [`manifest`], [`table`], [`contents`] and [`metadata`] define its files.
 //! - Backup: [`run`], `draft`, `walk` and `source` create a snapshot, with the help of `changes` and
@@ -42,6 +42,7 @@ mod key_paths;
 mod location;
 pub mod manifest;
 pub mod metadata;
+mod parallel;
 mod progress;
 pub mod pruning;
 pub mod recover;

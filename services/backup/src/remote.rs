@@ -21,7 +21,7 @@ use opendal_http_transport_reqwest::ReqwestTransport;
 use rustic_core::Id;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::store::{Store, StoredFile};
+use crate::store::{READ_CONCURRENCY, Store, StoredFile};
 
 /// The timeout for an operation that transfers no file content.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -30,6 +30,8 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(900);
 /// The number of retries. The delay starts at one second and doubles, for a total of about 30
 /// seconds.
 const RETRIES_MAX: usize = 5;
+/// Each read has its own SSH connection, and OpenSSH starts to drop new ones at ten concurrent logins.
+const SFTP_READ_CONCURRENCY: usize = 8;
 
 /// A connection to remote storage. It has its own runtime, so its blocking methods can be called
 /// from any thread.
@@ -183,6 +185,14 @@ impl Store for RemoteStore {
 
     fn remove(&self, path: &str) -> io::Result<()> {
         self.block_on(path, async |operator, path| operator.delete(&path).await)
+    }
+
+    fn read_concurrency(&self) -> usize {
+        if self.is_file_system {
+            SFTP_READ_CONCURRENCY
+        } else {
+            READ_CONCURRENCY
+        }
     }
 }
 

@@ -20,6 +20,7 @@ use crate::{
     entry::{SnapshotEntry, SnapshotInfo},
     manifest::{MANIFEST_FILE, Manifest},
     metadata::to_wall_millis,
+    parallel,
     pruning::{CLOCK_SKEW_MAX_MILLIS, SnapshotState, classify},
     remote::RemoteStore,
     restic::{self, Restic},
@@ -215,15 +216,14 @@ impl Repository {
     ) -> Result<impl Iterator<Item = (SnapshotEntry, Result<Manifest, Error>)>, Error> {
         let entries = self.snapshots()?;
         let indexed = self.root.open_indexed()?;
-        Ok(entries.into_iter().map(move |entry| {
-            let manifest = Snapshot::load(&indexed, &entry.id).and_then(|snapshot| match snapshot
-                .size(MANIFEST_FILE)?
-            {
+        let manifests = parallel::map(&entries, self.root.read_concurrency(), |entry| {
+            let snapshot = Snapshot::load(&indexed, &entry.id)?;
+            match snapshot.size(MANIFEST_FILE)? {
                 Some(_) => Manifest::read(&snapshot).map_err(Error::corrupt),
                 None => Ok(Manifest::default()),
-            });
-            (entry, manifest)
-        }))
+            }
+        });
+        Ok(entries.into_iter().zip(manifests))
     }
 }
 
@@ -231,30 +231,29 @@ impl Repository {
 pub(crate) fn list_snapshots(restic: &Restic) -> Result<Vec<SnapshotEntry>, Error> {
     let (repository, _) = restic.open(AccessMode::Append)?;
     let files = restic.list(FileType::Snapshot)?;
-    let mut entries = Vec::new();
-    for stored_file in files {
-        let Ok(id) = stored_file.name.parse::<SnapshotId>() else {
-            continue;
-        };
+    let mut entries = parallel::map(&files, restic.read_concurrency(), |stored_file| {
         let stored_at = stored_file
             .modified
             .and_then(|time| Timestamp::try_from(time).ok())
             .map(to_wall_millis)
             .unwrap_or_default();
-        let file = repository.get_file::<SnapshotFile>(&id).ok();
+        let id = stored_file.name.parse::<SnapshotId>();
+        let file = id
+            .and_then(|id| repository.get_file::<SnapshotFile>(&id))
+            .ok();
         let info = file
             .as_ref()
             .and_then(|file| serde_json::from_str::<SnapshotInfo>(file.description.as_ref()?).ok());
-        entries.push(SnapshotEntry {
-            id: stored_file.name,
+        SnapshotEntry {
+            id: stored_file.name.clone(),
             time: file
                 .as_ref()
                 .map_or(stored_at, |file| to_wall_millis(file.time.timestamp())),
             stored_at,
             info: info.filter(|info| info.format == FORMAT_VERSION),
             tree: file.map(|file| file.tree),
-        });
-    }
+        }
+    });
     entries.sort_by(|left, right| (left.time, &left.id).cmp(&(right.time, &right.id)));
     Ok(entries)
 }

@@ -52,6 +52,10 @@ impl Restic {
             .is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
     }
 
+    pub fn read_concurrency(&self) -> usize {
+        self.store.read_concurrency()
+    }
+
     pub fn part(&self, number: u32) -> Self {
         Self {
             prefix: format!("parts/{number:06}/"),

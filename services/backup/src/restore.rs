@@ -14,8 +14,7 @@ use std::{
     fs::File,
     io::{self, Read, Write},
     path::Path,
-    sync::atomic::{AtomicUsize, Ordering::Relaxed},
-    thread,
+    sync::atomic::Ordering::Relaxed,
 };
 
 use pacsvault_model::ids::{Digest, ObjectScope, Tenant};
@@ -26,7 +25,7 @@ use crate::{
     key_paths::KeyPaths,
     manifest::Manifest,
     metadata::{self, CATALOG_DIR, Collection, METADATA_FILE, POLICY_FILE, Version},
-    redacted_name,
+    parallel, redacted_name,
     store::create_private_dir,
 };
 
@@ -149,31 +148,17 @@ impl Snapshot {
     ) -> Result<(), Error> {
         let versions = &collection.versions;
         let dir = metadata::scope_dir(&collection.scope);
-        let next_index = AtomicUsize::new(0);
-        let work = || {
-            while let Some(version) = versions.get(next_index.fetch_add(1, Relaxed)) {
-                on_corruption(
-                    visit(&format!("{dir}/{}", version.path), version),
-                    |message| {
-                        progress.record_object_problem(
-                            &version.key,
-                            message,
-                            "cannot read an intact copy of",
-                        );
-                    },
-                )?;
-            }
-            Ok::<(), Error>(())
-        };
-        thread::scope(|threads| {
-            let workers = Vec::from_iter(
-                (0..READ_CONCURRENCY.min(versions.len())).map(|_| threads.spawn(work)),
-            );
-            workers.into_iter().try_for_each(|worker| {
-                worker
-                    .join()
-                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-            })
+        parallel::try_map(versions, READ_CONCURRENCY, |version| {
+            on_corruption(
+                visit(&format!("{dir}/{}", version.path), version),
+                |message| {
+                    progress.record_object_problem(
+                        &version.key,
+                        message,
+                        "cannot read an intact copy of",
+                    );
+                },
+            )
         })?;
         progress.done.fetch_add(1, Relaxed);
         Ok(())

@@ -18,6 +18,9 @@ use bytes::Bytes;
 use pacsvault_ports::crash;
 use pacsvault_runtime::files::{IfExists, PendingFile, sync_parent_dir};
 
+/// A directory can be on a network file system, and S3 can be far away.
+pub const READ_CONCURRENCY: usize = 64;
+
 /// An entry in a file listing.
 pub struct StoredFile {
     /// The file name, without its directory.
@@ -40,6 +43,10 @@ pub trait Store: Send + Sync + 'static {
     /// Adds a file that consists of the concatenated `chunks`.
     fn add(&self, path: &str, chunks: Vec<Bytes>) -> io::Result<()>;
     fn remove(&self, path: &str) -> io::Result<()>;
+    /// Returns how many small files should be read at once.
+    fn read_concurrency(&self) -> usize {
+        READ_CONCURRENCY
+    }
 }
 
 /// A repository in a local directory.

@@ -15,7 +15,7 @@ use crate::{
     entry::SnapshotEntry,
     error::one_line_message,
     manifest::{Manifest, Part},
-    metadata,
+    metadata, parallel,
     repository::{find_by_prefix, find_latest, list_snapshots},
     restic::Restic,
     restore::record_corruption,
@@ -95,23 +95,19 @@ impl Repository {
         let indexed = self.root.open_indexed()?;
         let mut claims: BTreeMap<u32, Vec<(Snapshot, Part)>> = BTreeMap::new();
         let mut invalid_ids = BTreeSet::new();
-        for entry in &entries {
-            let Some((info, tree)) = entry
-                .info
-                .as_ref()
-                .filter(|info| info.complete)
-                .zip(entry.tree)
-            else {
-                continue;
-            };
-            let root = Snapshot::new(entry.clone(), tree, indexed.clone());
+        let roots = parallel::map(&entries, self.root.read_concurrency(), |entry| {
+            let info = entry.info.as_ref().filter(|info| info.complete)?;
+            let root = Snapshot::new(entry.clone(), entry.tree?, indexed.clone());
             let manifest = Manifest::read(&root).ok().filter(|manifest| {
                 manifest.total(|part| part.objects) == info.objects
                     && manifest.total(|part| part.size_bytes) == info.size_bytes
                     && matches!(root.size(metadata::POLICY_FILE), Ok(Some(_)))
             });
+            Some((root, manifest))
+        });
+        for (root, manifest) in roots.into_iter().flatten() {
             let Some(manifest) = manifest else {
-                invalid_ids.insert(entry.id.clone());
+                invalid_ids.insert(root.entry().id.clone());
                 continue;
             };
             for part in manifest.saved_parts() {
