@@ -8,6 +8,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use pacsvault_model::ids::Date;
 use rustic_core::jiff::{Span, Timestamp};
 use rustic_core::{
     ConfigOptions, Credentials, FileType, KeyOptions, LimitOption, PruneOptions, RusticResult,
@@ -104,33 +105,16 @@ impl Repository {
         list_snapshots(&self.root)
     }
 
-    /// Opens the snapshot whose ID starts with `id`.
-    ///
-    /// If `id` is `None` or `latest`, the snapshot is chosen by [`find_latest`]. With `None`, it
-    /// must also be in the state [`SnapshotState::Good`], so a suspicious snapshot is used only
-    /// when it is requested explicitly.
+    /// Opens the snapshot that [`select`] returns.
     ///
     /// # Errors
-    /// Fails if no suitable snapshot exists, or if the repository index cannot be read.
+    /// Fails if no suitable snapshot exists, or if the repository index cannot be read. Without `id`,
+    /// also fails if there is a warning about the snapshot.
     pub fn snapshot(&self, id: Option<&str>) -> Result<Snapshot, Error> {
         let entries = self.snapshots()?;
-        let entry = match id.filter(|id| *id != "latest") {
-            Some(id) => find_by_prefix(&entries, id)?,
-            None => find_latest(&entries)?,
-        };
-        let mut classified = entries
-            .iter()
-            .zip(classify(&entries, to_wall_millis(Timestamp::now())));
-        match classified.find(|(candidate, state)| {
-            id.is_none() && candidate.id == entry.id && *state != SnapshotState::Good
-        }) {
-            None => self.open_snapshot(entry),
-            Some((_, state)) => Err(Error::Repository(format!(
-                "the latest complete snapshot, {}, has the state {}; run `pacsvault backup list`, \
-                 and choose a snapshot with --snapshot",
-                entry.short_id(),
-                state.name()
-            ))),
+        match select(&entries, id)? {
+            (_, Some(warning)) if id.is_none() => Err(Error::Repository(warning)),
+            (entry, _) => self.open_snapshot(entry),
         }
     }
 
@@ -284,6 +268,47 @@ fn prune(
     repository
         .prune(&options, plan)
         .map_err(Error::repository("prune unused data"))
+}
+
+/// Returns the entry whose ID starts with `id`, or the result of [`find_latest`] if `id` is `None` or
+/// `latest`. Also returns a warning if the snapshot is not good, or is the latest only because later
+/// ones are unusable.
+///
+/// # Errors
+/// Fails if there is no such snapshot.
+pub fn select<'a>(
+    entries: &'a [SnapshotEntry],
+    id: Option<&str>,
+) -> Result<(&'a SnapshotEntry, Option<String>), Error> {
+    let id = id.filter(|id| *id != "latest");
+    let entry = id.map_or_else(|| find_latest(entries), |id| find_by_prefix(entries, id))?;
+    let states = classify(entries, to_wall_millis(Timestamp::now()));
+    let problem = entries.iter().zip(states).rev().find_map(|(other, state)| {
+        let is_skipped = id.is_none()
+            && other.time > entry.time
+            && matches!(state, SnapshotState::Incomplete | SnapshotState::Unreadable);
+        if is_skipped {
+            return Some(format!(
+                "the latest complete snapshot, {}, is from {}, but snapshot {} from {} is {}",
+                entry.short_id(),
+                Date(entry.time),
+                other.short_id(),
+                Date(other.time),
+                state.name()
+            ));
+        }
+        (other.id == entry.id && state != SnapshotState::Good).then(|| {
+            format!(
+                "snapshot {} has the state {}",
+                entry.short_id(),
+                state.name()
+            )
+        })
+    });
+    let advise = |problem| {
+        format!("{problem}; run `pacsvault backup list`, and choose a snapshot with --snapshot")
+    };
+    Ok((entry, problem.map(advise)))
 }
 
 /// Returns the entry whose ID starts with `id`.

@@ -12,7 +12,7 @@ use pacsvault_backup::{
     entry::SnapshotEntry,
     job::Job,
     pruning::{self, PruningDecision, PruningRules, SnapshotState},
-    repository::{find_by_prefix, find_latest},
+    repository::{find_by_prefix, select},
     verify::DataSubset,
 };
 use pacsvault_cli_args::backup::{Forget, Repo, Restore, Verify};
@@ -129,20 +129,9 @@ pub async fn restore(context: &Context, args: Restore) -> Result<(), Failure> {
         move |progress| {
             let repository = super::repository::open(&args.repo)?;
             let entries = repository.snapshots()?;
-            let entry = match args.snapshot.as_deref().filter(|id| *id != "latest") {
-                Some(id) => find_by_prefix(&entries, id)?,
-                None => find_latest(&entries)?,
-            };
-            let mut states = entries.iter().zip(pruning::classify(&entries, wall_now()));
-            if let Some((_, state)) = states.find(|(candidate, state)| {
-                candidate.id == entry.id && *state != SnapshotState::Good
-            }) {
-                eprint_line(format!(
-                    "warning: the state of snapshot {} is {}; run `pacsvault backup list` to see \
-                 other snapshots",
-                    entry.short_id(),
-                    state.name()
-                ));
+            let (entry, warning) = select(&entries, args.snapshot.as_deref())?;
+            if let Some(warning) = warning {
+                eprint_line(format!("warning: {warning}"));
             }
             let snapshot = repository.open_snapshot(entry)?;
             let mut selected = args.study;

@@ -8,6 +8,7 @@ use pacsvault_backup::{
     Location,
     entry::{SnapshotEntry, SnapshotInfo},
     pruning::{LAST_KEPT, PruningRules, SnapshotState, plan},
+    repository::select,
 };
 use pacsvault_model::ids::{DisplayDuration, WallMillis};
 use proptest::prelude::*;
@@ -138,6 +139,44 @@ fn last_snapshots_before_mass_deletion_are_kept_indefinitely() {
             < 40,
         "shrunk snapshots are also pruned"
     );
+}
+
+#[test]
+fn older_snapshot_is_never_selected_silently() {
+    let [old, new] = [0, DAY_MILLIS].map(|age| good_snapshot(START_MILLIS + age));
+    let incomplete = |entry: &SnapshotEntry| with_info(entry.clone(), |info| info.complete = false);
+    let shrunk = with_info(new.clone(), |info| info.objects = 1);
+    let unreadable = SnapshotEntry {
+        info: None,
+        tree: None,
+        ..new.clone()
+    };
+    for (entries, id, expected, problem) in [
+        ([incomplete(&old), new.clone()], None, &new, None),
+        (
+            [old.clone(), incomplete(&new)],
+            None,
+            &old,
+            Some("is incomplete"),
+        ),
+        (
+            [old.clone(), unreadable],
+            Some("latest"),
+            &old,
+            Some("is unreadable"),
+        ),
+        ([old.clone(), incomplete(&new)], Some(&*old.id), &old, None),
+        ([old.clone(), shrunk], None, &new, Some("state shrunk")),
+    ] {
+        let (entry, warning) = select(&entries, id).expect("a complete snapshot exists");
+        assert_eq!(entry.id, expected.id);
+        assert_eq!(warning.is_some(), problem.is_some(), "{warning:?}");
+        assert!(
+            warning
+                .unwrap_or_default()
+                .contains(problem.unwrap_or_default())
+        );
+    }
 }
 
 proptest! {
