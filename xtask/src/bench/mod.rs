@@ -20,7 +20,7 @@ use std::{
 };
 
 use anyhow::ensure;
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand, ValueEnum, builder::ArgPredicate};
 use pacsvault_harness::resident_bytes;
 
 use self::{
@@ -39,8 +39,12 @@ pub struct Options {
     /// Benchmark to run instead of the default set.
     #[command(subcommand)]
     benchmark: Option<Benchmark>,
-    /// Duration of each measurement, in seconds
-    #[arg(long, default_value_t = 4)]
+    /// Duration of each measurement, in seconds. With --baseline, the default is 2
+    #[arg(
+        long,
+        default_value_t = 4,
+        default_value_if("baseline", ArgPredicate::IsPresent, "2")
+    )]
     seconds: u32,
     /// Number of rounds; the median is reported
     #[arg(long, default_value_t = 3)]
@@ -121,6 +125,8 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
 
 /// Compares puts and gets with Ceph or a baseline. Without Ceph, also compares S3 and studies.
 fn compare(options: &Options) -> anyhow::Result<()> {
+    // The comparison with a baseline must take less than ten minutes, even on a slow machine.
+    const S3_LOAD_DIVISOR: u64 = 4;
     let binaries = Build::Benchmark.bin_dir();
     let seconds = options.seconds;
     let ceph = options
@@ -142,10 +148,13 @@ fn compare(options: &Options) -> anyhow::Result<()> {
         return Ok(());
     };
     let systems: Vec<System<'_>> = vec![
-        ("", Box::new(|| s3::measure_pacsvault(&binaries, 2))),
+        (
+            "",
+            Box::new(|| s3::measure_pacsvault(&binaries, S3_LOAD_DIVISOR)),
+        ),
         (
             "the baseline",
-            Box::new(|| s3::measure_pacsvault(baseline, 2)),
+            Box::new(|| s3::measure_pacsvault(baseline, S3_LOAD_DIVISOR)),
         ),
     ];
     let s3_ratios = comparison::compare("S3", options.rounds, systems)?;

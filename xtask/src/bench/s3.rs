@@ -334,7 +334,7 @@ impl<'a> Round<'a> {
         }));
         let list = || self.send_requests("GET", &pages, 4).map(drop);
         rows.push(Row::measure(
-            "List 1,000 keys x 4, page".to_owned(),
+            "List x 4, page".to_owned(),
             workload::to_f64(count),
             list,
         )?);

@@ -28,9 +28,10 @@ pub fn run_scale(options: &Options) -> anyhow::Result<()> {
 
 /// Compares the main operations on studies with the binaries in `baseline`, and fails if they are slower.
 pub fn compare_with_baseline(baseline: &Path) -> anyhow::Result<()> {
-    let arguments =
-        "wado move viewer store parallel --latencies 2 --no-peers --baseline".split(' ');
+    let arguments = "wado move viewer store parallel --latencies 2 --slices 300 --store-slices 50 \
+                     --no-peers --baseline";
     let arguments = arguments
+        .split(' ')
         .map(str::to_owned)
         .chain([baseline.display().to_string()]);
     run_transfers(&Options {
