@@ -83,6 +83,7 @@ fn may_withdraw_instances(command: &Command) -> bool {
     matches!(
         **command,
         GovernanceCommand::Remove(_)
+            | GovernanceCommand::Expunge(_)
             | GovernanceCommand::Revert(..)
             | GovernanceCommand::RevertStudy(..)
             | GovernanceCommand::RevokeShare(..)

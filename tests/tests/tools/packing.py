@@ -427,6 +427,8 @@ def viewer_needs_no_lookup_for_each_frame():
     assert_equal(frame(deleted).status_code, 404)
     while_scrolling(store, [corrected])
     wait_until("the new version is shown", lambda: frame(replaced).content == corrected.PixelData)
+    while_scrolling(run_cli, f"object restore {key_of(replaced)} --version 1 --yes")
+    assert_equal(digest(frame(replaced).content), digest(replaced.PixelData))
 
 
 @step

@@ -68,12 +68,28 @@ pub async fn list_jobs(
     // When a client learns that its job has ended, no gateway may still use an earlier view.
     if jobs.iter().any(|job| {
         job.id == request.id
-            && matches!(job.kind(), JobKind::Delete | JobKind::Erase | JobKind::Move)
+            && may_withdraw_instances(job.kind())
             && job.state() != JobState::Running
     }) {
         node.parts.env.sleep(LEASE_WAIT).await;
     }
     Ok(Authorized::new(permit, v1::ListJobsResponse { jobs }))
+}
+
+fn may_withdraw_instances(kind: JobKind) -> bool {
+    match kind {
+        JobKind::Delete
+        | JobKind::Expire
+        | JobKind::Erase
+        | JobKind::Expunge
+        | JobKind::Restore
+        | JobKind::Move => true,
+        JobKind::Unspecified
+        | JobKind::Purge
+        | JobKind::Send
+        | JobKind::Drain
+        | JobKind::KeyRotation => false,
+    }
 }
 
 pub fn warnings(node: &LocalNode) -> Result<Vec<Warning>, Error> {
