@@ -101,6 +101,7 @@ pub enum Mode {
 pub struct Client {
     pub(crate) connection: Arc<Connection>,
     mode: Mode,
+    reads_shards: bool,
     content: Arc<dyn Content>,
     archive: Archive,
     apis: Arc<Apis>,
@@ -243,9 +244,15 @@ impl Client {
             ),
             connection,
             mode,
+            reads_shards: reads_shards || mode == Mode::Direct,
             content,
             apis,
         })
+    }
+
+    /// Returns whether the client reads shards itself, which [`crate::retrieval`] requires.
+    pub fn reads_shards(&self) -> bool {
+        self.reads_shards
     }
 
     /// Returns a client whose lookups, listings and reads show the cluster as it was at `time`.

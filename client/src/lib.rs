@@ -110,6 +110,7 @@ pub use pacsvault_imaging::{
     open::{
         listing::Study,
         outgoing::{self, OutgoingView},
+        retrieval,
     },
     storage::{Archive, read, source, write},
 };

@@ -47,8 +47,8 @@ pub enum Backup {
     /// code is 1 (PV-TRANSFER-INCOMPLETE). The next run continues from there.
     #[command(after_help = examples(&[
         (
-            "Run a daily backup, and have the cluster warn if the next one is late",
-            "pacsvault backup run --expect-every 24h",
+            "Run a scheduled backup, and have the cluster warn if the next one is late",
+            "pacsvault backup run --expect-every 15m",
         ),
     ]))]
     Run(Run),
@@ -112,6 +112,7 @@ pub enum Backup {
     /// again. See docs/runbooks/disaster-recovery.md.
     #[command(after_help = examples(&[
         ("Show the plan for a full recovery", "pacsvault backup recover"),
+        ("Rehearse a full recovery on separate machines", "pacsvault backup recover --rehearsal --yes"),
         ("Recover from the output of `restic restore`", "pacsvault backup recover --from-dir ./restored --yes"),
         ("Recover one study into a cluster that is in use", "pacsvault backup recover --study 1.2.840.1 --yes"),
     ]))]
@@ -142,7 +143,7 @@ pub enum Backup {
 /// The commands that use the job reports in the cluster and do not open a repository.
 #[derive(Debug, Subcommand)]
 pub enum Reports {
-    /// Show the last result and next due date of each backup job
+    /// Show the result and due date of each backup job, and the oldest change that is not backed up
     #[command(after_help = examples(&[
         ("Show the latest reports", "pacsvault backup status"),
         ("Show earlier reports", "pacsvault security audit show --action report --since 90d"),
@@ -179,8 +180,8 @@ pub struct Reporting {
     /// Name of the repository in `pacsvault backup status` and in metrics
     #[arg(long, value_name = "NAME", default_value = DEFAULT_REPO_NAME, value_parser = parse_repo_name)]
     pub repo_name: String,
-    /// Interval at which you run this job, such as 24h or 7d. The cluster warns when a run is late
-    /// by a quarter of the interval
+    /// Interval at which you run this job, such as 15m or 7d. The cluster warns when a run is late
+    /// by a quarter of the interval, and by at least 45 minutes
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub expect_every: Option<Duration>,
 }
@@ -276,9 +277,12 @@ pub struct Recover {
     /// CA certificate of the cluster that was backed up, if it differs from `--ca`
     #[arg(long, value_name = "FILE")]
     pub trust_ca: Option<PathBuf>,
-    /// Accept a snapshot that is incomplete, or has patient merges that depend on other keys
+    /// Accept a snapshot that is incomplete or may not fit, or whose patient merges cannot be restored
     #[arg(long)]
     pub partial: bool,
+    /// Practice while the original cluster is in use. The new cluster can never write to its backups
+    #[arg(long, conflicts_with_all = ["study", "bucket"])]
+    pub rehearsal: bool,
     /// Finish the recovery without the files that cannot be read
     #[arg(long)]
     pub skip_corrupt: bool,

@@ -44,10 +44,14 @@ pub fn json(status: &v1::GetProtectionStatusResponse) -> Value {
 /// Returns the status of one kind of job for one repository or medium as JSON.
 pub fn job_json(record: &v1::JobReportRecord, now: WallMillis) -> Value {
     let last = record.last.clone().unwrap_or_default();
+    let unsaved_s =
+        reports::unsaved_change_age_ms(record, now).map(|age_ms| age_ms.div_ceil(1_000));
     json!({
         "kind": last.kind, "name": last.name, "state": JobState::from_record(record, now).as_str(), "last_run": optional_time(record.at_millis),
         "last_success": optional_time(record.good_millis), "due": optional_time(record.due_millis),
         "last_success_age_s": (record.good_millis > 0).then(|| now.0.saturating_sub(record.good_millis) / 1_000),
+        "oldest_unsaved_change_age_s": unsaved_s,
+        "oldest_unsaved_change": unsaved_s.map(|age_s| if age_s == 0 { "none".to_owned() } else { format!("{} ago", seconds_text(age_s)) }),
         "duration_ms": last.took_ms, "bytes": last.bytes, "objects": last.objects, "detail": last.detail, "reported_by": record.by,
     })
 }

@@ -120,8 +120,8 @@ backup:
   repositorySecret: pacsvault-repository
   repositoryPorts: [22, 443]
   timeZone: Etc/UTC
-  # Each expectEvery must match its schedule. The cluster warns when a run is late by a quarter of that interval.
-  run: {schedule: "17 1 * * *", expectEvery: 24h, extraArgs: []}
+  # Each expectEvery must match its schedule. The cluster warns when a run is late.
+  run: {schedule: "*/15 * * * *", expectEvery: 15m, extraArgs: []}
   verify: {schedule: "17 9 * * 6", expectEvery: 7d, extraArgs: [--read-data-subset, 5%]}
   restoreTest: {schedule: "17 9 * * 0", expectEvery: 7d, extraArgs: []}
   # A restore test writes unencrypted studies here. Add `medium: Memory` if the hosts' disks are not encrypted.

@@ -7,7 +7,8 @@
 //!
 //! - A conflict is open exactly if the latest assessment of some study has found it and no curator
 //!   has accepted it.
-//! - When a study changes, the studies whose conflicts refer to it are assessed again.
+//! - When a study changes, the studies whose conflicts refer to it are assessed again. So is a study to
+//!   which a new conflict refers.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -77,7 +77,7 @@ pub mod object_lock;
 pub mod objects;
 pub mod open_packs;
 mod overlay;
-mod pack_usage;
+pub mod pack_usage;
 pub mod packs;
 mod patient_holds;
 pub mod patients;

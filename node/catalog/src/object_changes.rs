@@ -6,6 +6,7 @@
 //! - Every name that was ever changed has one row, at the position of its last change. The parts
 //!   of multipart uploads have none. A row only moves forward, so a reader that follows its cursor
 //!   misses no change.
+//! - The names of a feed are numbered in the order of their first change, and keep their numbers.
 //! - A position begins with the catalog time, because log indexes start again when the catalog is
 //!   rebuilt. A cursor from before the rebuild requires a full listing.
 //! - A cursor whose change was lost in an unsafe recovery of the quorum also requires a full
@@ -16,7 +17,7 @@ use pacsvault_model::{
     catalog::{Error, View, buckets::RESERVED_PREFIX},
     ids::{LogIndex, ObjectKey, ObjectScope, Term, WallMillis},
     limits::LIST_ROWS_MAX,
-    wire::{copy_bytes, v1},
+    wire::{copy_bytes, parse_fixed, v1},
 };
 
 use crate::{
@@ -42,6 +43,7 @@ pub(crate) struct Position {
 /// One row of a feed.
 pub(crate) struct Change {
     pub name: Vec<u8>,
+    pub number: u64,
     /// The cursor that follows the row: the start of the catalog's history, the position and the name.
     pub cursor: Vec<u8>,
 }
@@ -77,21 +79,30 @@ pub(crate) fn append(
 ) -> Result<(), Error> {
     let feed_row = |position: &[u8]| Table::ObjectChange.key(&[feed, position, name]);
     let last_change_row = Table::LastObjectChange.key(&[feed, name]);
-    if let Some(previous) = overlay.get(&last_change_row)? {
+    let number = if let Some(mut previous) = overlay.get(&last_change_row)? {
+        let number = previous.split_off(POSITION_BYTES.min(previous.len()));
         overlay.delete(feed_row(&previous));
-    }
+        number
+    } else {
+        let count_row = Table::LastObjectChange.key(&[feed]);
+        let count = overlay.get(&count_row)?.unwrap_or_else(|| vec![0; 8]);
+        let next = u64::from_be_bytes(parse_fixed("count", &count)?) + 1;
+        overlay.put(count_row, next.to_be_bytes().to_vec());
+        count
+    };
     let position = [at.time.0.to_be_bytes(), at.index.0.to_be_bytes()].concat();
-    overlay.put(feed_row(&position), Vec::new());
+    overlay.put(feed_row(&position), number.clone());
     let span_row = Table::ObjectChangeSpan.key(&[feed, &at.term.0.to_be_bytes()]);
     let mut span = overlay.get(&span_row)?.unwrap_or_else(|| position.clone());
     span.truncate(POSITION_BYTES);
     span.extend_from_slice(&position);
     overlay.put(span_row, span);
-    overlay.put(last_change_row, position);
+    overlay.put(last_change_row, [position, number].concat());
     Ok(())
 }
 
-/// Returns one page of the objects in `bucket` that have changed after `cursor`.
+/// Returns one page of the objects in `bucket` that have changed after `cursor`, which is empty at the
+/// start of the feed. Without a cursor, returns only the one that follows the latest change.
 ///
 /// # Errors
 ///
@@ -99,10 +110,10 @@ pub(crate) fn append(
 pub fn list(
     view: &dyn View,
     bucket: &ObjectScope,
-    cursor: &[u8],
+    cursor: Option<&[u8]>,
 ) -> Result<v1::ListChangedObjectsResponse, Error> {
     let feed = scope_prefix(bucket);
-    if !cursor.is_empty()
+    if let Some(cursor) = cursor
         && let Some(changes) = read(view, &feed, cursor)?
     {
         let names = changes
@@ -110,6 +121,7 @@ pub fn list(
             .map(|change| String::from_utf8_lossy(&change.name).into_owned());
         return Ok(v1::ListChangedObjectsResponse {
             names: names.collect(),
+            numbers: changes.iter().map(|change| change.number).collect(),
             cursor: copy_bytes(changes.last().map_or(cursor, |change| &change.cursor)),
             truncated: changes.len() == LIST_ROWS_MAX,
             needs_full_listing: false,
@@ -142,13 +154,18 @@ pub(crate) fn read(
     let (start, end) = keys::prefix_range(Table::ObjectChange.key(&[feed]));
     let from = keys::after([start.as_slice(), last_row].concat());
     let rows = view.scan(&from, &end, LIST_ROWS_MAX)?;
-    let changes = rows.iter().filter_map(|(row, _)| {
-        Some(Change {
-            name: row.get(start.len() + POSITION_BYTES..)?.to_vec(),
+    let changes = rows.iter().map(|(row, number)| {
+        Ok(Change {
+            name: row[start.len()..]
+                .iter()
+                .skip(POSITION_BYTES)
+                .copied()
+                .collect(),
+            number: u64::from_be_bytes(parse_fixed("number", number)?),
             cursor: [&history, &row[start.len()..]].concat(),
         })
     });
-    Ok(Some(changes.collect()))
+    changes.collect::<Result<_, _>>().map(Some)
 }
 
 /// Returns whether this catalog has applied the change at which `cursor` points.

@@ -280,22 +280,26 @@ fn store_retention(
         txn.overlay
             .put(Table::Retention.scope_key(study), encode_framed(new));
     }
-    // If the study has become the first one of its ID, it disputes studies that had no conflict.
     for finding in &new.conflicts {
-        let is_new_dispute = finding.kind() == v1::ConflictKind::Demographics
-            && !finding.related_study.is_empty()
-            && old.conflicts.iter().all(|known| known.id != finding.id);
-        for patient in patients::all_in(new).filter(|_| is_new_dispute) {
-            let limit = patients::COMPARED_STUDIES_MAX;
-            for other in patients::own_studies(txn.overlay, &study.tenant, &patient, limit)? {
-                let conflicts = retention(txn.overlay, &other)?.conflicts;
-                let is_listed = other
-                    .study()
-                    .is_some_and(|uid| uid.as_str() == finding.related_study)
-                    || conflicts.iter().any(|known| known.id == finding.id);
-                if !is_listed {
-                    queue_recheck(txn.overlay, txn.context, &other)?;
+        if let Ok(related) = finding.related_study.parse()
+            && old.conflicts.iter().all(|known| known.id != finding.id)
+        {
+            // The other study may have been assessed before this one was indexed.
+            let mut affected = vec![ObjectScope::for_study(&study.tenant, related)];
+            // If this study has become the first one of its ID, it disputes other studies too.
+            if finding.kind() == v1::ConflictKind::Demographics {
+                for patient in patients::all_in(new) {
+                    let limit = patients::COMPARED_STUDIES_MAX;
+                    affected.extend(patients::own_studies(
+                        txn.overlay,
+                        &study.tenant,
+                        &patient,
+                        limit,
+                    )?);
                 }
+            }
+            for other in affected.iter().filter(|other| *other != study) {
+                queue_recheck(txn.overlay, txn.context, other)?;
             }
         }
     }

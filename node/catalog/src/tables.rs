@@ -72,6 +72,8 @@ pub(crate) enum Table {
     /// Kind, 00, name → `JobReportRecord`. The row whose key has no fields contains the
     /// `DeletionRateRecord` that limits the rate of reports from backup certificates.
     Report = 20,
+    /// Single row → the time (u64) of the latest change that a backup must save.
+    LastChange = 25,
     /// Slot u16 → `SessionSlotRecord`.
     AuditSession = 13,
     /// Scope, 00, number (u64) of an audit record about the scope → the encrypted reason of that
@@ -146,9 +148,11 @@ pub(crate) enum Table {
     Upload = 41,
     /// Second (u64) in which the Object Lock retention of some version ends → empty.
     LockExpiry = 42,
-    /// Feed (a bucket, or a tenant and 00), time u64, log index u64, name within the feed → empty.
+    /// Feed (a bucket, or a tenant and 00), time u64, log index u64, name within the feed → the
+    /// number (u64) of the name.
     ObjectChange = 43,
-    /// Feed, name → the time (u64) and log index (u64) of its `ObjectChange` row.
+    /// Feed, name → the time (u64) and log index (u64) of its `ObjectChange` row, and its number (u64).
+    /// The row with the empty name contains the number of names.
     LastObjectChange = 44,
     /// Feed, Raft term u64 → the time and log index of the first and the last change in that term.
     ObjectChangeSpan = 45,

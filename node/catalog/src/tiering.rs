@@ -389,6 +389,49 @@ pub(crate) fn erase_study(overlay: &mut Overlay<'_>, study: &ObjectScope) -> Res
     store(overlay, study, &old, &v1::TierRecord::default())
 }
 
+/// Returns what a backup records about the placement of a study.
+pub(crate) fn export(view: &dyn View, study: &ObjectScope) -> Result<v1::StudyPlacement, Error> {
+    let mut record = tier_record(view, study)?;
+    if record.state() != TierState::Cold {
+        record.cold_profile.clear();
+    }
+    let pinned = pinned_profile(view, study)?;
+    Ok(v1::StudyPlacement {
+        pinned_profile: pinned.map(|name| name.to_string()).unwrap_or_default(),
+        cold_profile: record.cold_profile,
+        used_millis: record.used_millis,
+    })
+}
+
+/// Restores the placement of a study. A cold study starts cooling, so that the leader moves whatever
+/// the recovery could not write with the cold profile.
+pub(crate) fn import(
+    txn: &mut Txn<'_, '_>,
+    study: &ObjectScope,
+    placement: &v1::StudyPlacement,
+) -> Result<(), CommandError> {
+    let layout = txn.layout;
+    let find_profile = |name: &str| layout.profiles.get(&name.parse::<ProfileName>().ok()?);
+    let Some(uid) = study.study() else {
+        return Ok(());
+    };
+    if let Some(pinned) = find_profile(&placement.pinned_profile) {
+        match set_study_profile(txn, &study.tenant, uid, Some(&pinned.name)) {
+            // A hold that was placed later can forbid the profile.
+            Ok(_) | Err(CommandError::Rejected(_)) => {}
+            Err(fatal) => return Err(fatal),
+        }
+    }
+    let old = tier_record(txn.overlay, study)?;
+    let mut new = old.clone();
+    if let Some(cold) = find_profile(&placement.cold_profile) {
+        new = next_generation(&old, TierState::Cooling, txn.context.time);
+        new.cold_profile = cold.name.to_string();
+    }
+    new.used_millis = placement.used_millis;
+    Ok(store(txn.overlay, study, &old, &new)?)
+}
+
 /// Rejects a policy that names a cold profile that does not exist.
 pub(crate) fn check_profiles(policy: &Policy, layout: &Layout) -> Result<(), Rejection> {
     let mut cold_profiles = policy

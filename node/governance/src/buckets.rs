@@ -115,9 +115,10 @@ pub async fn list_changed_objects(
     let scope = parse_bucket_scope(&request.scope)?;
     let permission = Method::ListChangedObjects.permission();
     let permit = authorize_listing(context, permission, &scope).await?;
+    let cursor = (request.from_start || !request.cursor.is_empty()).then_some(request.cursor);
     let page = context
         .node
-        .scan(move |view| Ok(object_changes::list(view, &scope, &request.cursor)?))
+        .scan(move |view| Ok(object_changes::list(view, &scope, cursor.as_deref())?))
         .await?;
     Ok(Authorized::new(permit, page))
 }

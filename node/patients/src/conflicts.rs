@@ -4,13 +4,14 @@
 //!
 //! - An instance is *disputed* if the rule of its ID does not confirm it or, without a rule, if it
 //!   contradicts the first instance of that ID. Every visible disputed instance is in an open conflict.
+//! - Once all queued assessments have run, the result does not depend on their order.
 //! - The ID of a conflict depends only on its evidence. Accepting a conflict closes it for every
 //!   study with the same evidence, and new evidence opens a new conflict.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use pacsvault_catalog::{
-    conflicts, erasure, objects, patients, pending_versions, rejections, studies,
+    conflicts, erasure, objects, patients, pending_versions, rejections, retention, studies,
 };
 use pacsvault_dicom::{Demographics, Patient, PatientId, correction::is_late};
 use pacsvault_model::{
@@ -20,7 +21,7 @@ use pacsvault_model::{
         query::ListScope,
         retention::PSEUDONYM_ID_BYTES,
     },
-    ids::Uid,
+    ids::{ObjectScope, Uid},
     limits::LIST_ROWS_MAX,
     wire::{
         copy_bytes,
@@ -56,6 +57,14 @@ impl Evidence {
     fn id(&self, registry: Registry<'_>) -> Result<ConflictId, Error> {
         let text = format!("{} {:?}", conflict_kind_name(self.kind), self.facts);
         Ok(registry.keyring.conflict_id(registry.tenant, &text)?)
+    }
+
+    /// Returns whether the latest assessment of `study` has found this evidence.
+    fn is_stored_for(&self, registry: Registry<'_>, study: &Uid) -> Result<bool, Error> {
+        let scope = ObjectScope::for_study(registry.tenant, study.clone());
+        let id = self.id(registry)?;
+        let stored = retention::retention(registry.view, &scope)?.conflicts;
+        Ok(stored.iter().any(|finding| finding.id == id.0[..]))
     }
 
     fn is_open(&self, registry: Registry<'_>) -> Result<bool, Error> {
@@ -216,12 +225,12 @@ fn find_disputes(
         return Ok(false);
     };
     let mut is_found = false;
+    let evidence = |fact: String| Evidence {
+        kind: ConflictKind::Demographics,
+        facts: BTreeSet::from([id.exact_label(), fact]),
+    };
     let mut add = |fact: String, received: &Demographics, related: Option<&Uid>, statement| {
-        let evidence = Evidence {
-            kind: ConflictKind::Demographics,
-            facts: BTreeSet::from([id.exact_label(), fact]),
-        };
-        let finding = findings.entry(evidence).or_default();
+        let finding = findings.entry(evidence(fact)).or_default();
         finding.related = related.filter(|uid| *uid != study.uid).cloned();
         finding.statements = vec![statement];
         finding.disputed.insert(Patient {
@@ -273,13 +282,16 @@ fn find_disputes(
             first(),
         );
     } else if instances.first_study.as_ref() == Some(study.uid) {
-        // After a recovery, a later study may have been assessed before this one existed.
+        // A later study may have been assessed before this one was indexed, as in a recovery. This study
+        // then has the conflict only until it has caused the other one to be assessed again.
         for other in instances
             .descriptions
             .iter()
             .filter(|other| other.study != *study.uid)
         {
-            if instances.disputes(registry, &other.received)? {
+            if instances.disputes(registry, &other.received)?
+                && !evidence(fact(&other.received)).is_stored_for(registry, &other.study)?
+            {
                 add(
                     fact(&other.received),
                     &other.received,

@@ -15,7 +15,7 @@ use pacsvault_model::{
     catalog::{
         View,
         identity::conflict_kind_name,
-        reports::{JobKind, JobState},
+        reports::{JobKind, JobState, unsaved_change_age_ms},
     },
     ids::WallMillis,
     wire::v1::{self, ConflictKind},
@@ -155,6 +155,13 @@ fn gauges_from_status(status: &v1::GetProtectionStatusResponse) -> Gauges {
             seconds(last.took_ms),
         );
         set("pacsvault_backup_job_bytes", &labels, last.bytes as f64);
+        if let Some(age_ms) = unsaved_change_age_ms(record, WallMillis(status.now_millis)) {
+            set(
+                "pacsvault_backup_oldest_unsaved_change_age_seconds",
+                &[("name", last.name.as_str())],
+                seconds(age_ms),
+            );
+        }
     }
     let is_backed_up = runs()
         .any(|(record, last)| last.kind == JobKind::Backup.as_str() && record.good_millis > 0);

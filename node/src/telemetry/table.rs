@@ -530,6 +530,11 @@ pub const SECTIONS: &[Section] = &[
                 "Bytes of data reported by the last run.",
             ),
             gauge(
+                "pacsvault_backup_oldest_unsaved_change_age_seconds",
+                &["name"],
+                "Age of the oldest change that the last successful backup lacks, or 0 if there is none.",
+            ),
+            gauge(
                 "pacsvault_media",
                 &["state"],
                 "Offline media in the inventory, by state: good, overdue or failed.",

@@ -48,6 +48,11 @@ pub struct Backend {
     pub written_snapshot: OnceLock<Id>,
     /// The index files that were read ahead, until the library requests them.
     index_files: Mutex<BTreeMap<Id, Bytes>>,
+    /// The encrypted blobs that the library is about to request, by pack and offset.
+    pub fetched_blobs: Mutex<BTreeMap<(Id, u32), Bytes>>,
+    /// The snapshots that existed before the index was listed for pruning. A later snapshot refers to
+    /// data that the index lacks, which the library would report as corruption.
+    snapshots_before_index: OnceLock<Vec<(Id, u32)>>,
 }
 
 impl Backend {
@@ -59,6 +64,8 @@ impl Backend {
             write_error: OnceLock::new(),
             written_snapshot: OnceLock::new(),
             index_files: Mutex::default(),
+            fetched_blobs: Mutex::default(),
+            snapshots_before_index: OnceLock::new(),
         })
     }
 
@@ -115,6 +122,15 @@ impl ReadBackend for Backend {
                 size.map(|size| (Id::default(), saturate(size))),
             ));
         }
+        if kind == FileType::Snapshot
+            && let Some(files) = self.snapshots_before_index.get()
+        {
+            return Ok(files.clone());
+        }
+        if kind == FileType::Index && self.mode == AccessMode::Prune {
+            let snapshots = self.list_with_size(FileType::Snapshot)?;
+            self.snapshots_before_index.get_or_init(|| snapshots);
+        }
         let files = self.store.list(name).map_err(backend_error(name))?;
         let files = Vec::from_iter(
             files
@@ -145,6 +161,11 @@ impl ReadBackend for Backend {
         offset: u32,
         length: u32,
     ) -> RusticResult<Bytes> {
+        if let Some(bytes) = self.fetched_blobs.lock().get(&(*id, offset))
+            && bytes.len() == length as usize
+        {
+            return Ok(bytes.clone());
+        }
         let path = self.file_path(kind, id);
         let offset = u64::from(offset);
         let length = u64::from(length);

@@ -15,19 +15,17 @@ use std::{
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use futures::{StreamExt, TryStreamExt, stream};
-use pacsvault_model::{
-    ids::{ObjectKey, ObjectScope},
-    wire::v1,
-};
-use pacsvault_ports::peer::{Class, RequestError};
+use pacsvault_model::{ids::ObjectScope, wire::v1};
+use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
 use crate::{
     Snapshot,
     contents::ContentsEntry,
     metadata::{
-        self, LOOKUP_CONCURRENCY, METADATA_FILE, Version,
+        self, LOOKUP_CONCURRENCY, METADATA_FILE, SnapshotFiles, Version,
         groups::{self, Totals},
     },
+    parallel,
     source::ClusterSource,
 };
 
@@ -36,6 +34,8 @@ use crate::{
 const OBJECTS_PER_LOOKUP: u64 = 10;
 
 type VersionsByGroup = BTreeMap<String, Vec<Version>>;
+/// The number of each object name in the change feed of a bucket.
+type Numbers = BTreeMap<String, u64>;
 
 /// The new state of a study or bucket.
 #[derive(Default)]
@@ -57,7 +57,6 @@ pub struct PreviousBucket<'a> {
     snapshot: &'a Snapshot,
     entry: &'a ContentsEntry,
     groups: BTreeMap<String, Totals>,
-    digits: usize,
 }
 
 impl<'a> PreviousBucket<'a> {
@@ -68,10 +67,9 @@ impl<'a> PreviousBucket<'a> {
         let groups = metadata::read_metadata_file(snapshot, &entry.scope, &file)
             .ok()?
             .groups;
-        Some(Self {
+        (!groups.is_empty()).then_some(Self {
             snapshot,
             entry,
-            digits: groups::digits_of(&groups)?,
             groups,
         })
     }
@@ -79,28 +77,18 @@ impl<'a> PreviousBucket<'a> {
     /// Returns the changes that the feed reports, or `None` if the bucket must be listed.
     fn follow_feed(&self, cluster: &ClusterSource) -> Result<Option<Changes>, RequestError> {
         let scope = &self.entry.scope;
-        if groups::digits_for(self.entry.objects) > Some(self.digits) {
+        let start_cursor = &self.entry.change_cursor;
+        if start_cursor.is_empty() {
             return Ok(None);
         }
-        let mut cursor = self.entry.change_cursor.clone();
-        let mut names = BTreeSet::new();
-        let mut change_count = 0;
-        loop {
-            let page = read_feed(cluster, scope, &cursor)?;
-            change_count += page.names.len() as u64;
-            if page.needs_full_listing || change_count > self.entry.objects / OBJECTS_PER_LOOKUP {
-                return Ok(None);
-            }
-            cursor = BASE64_STANDARD.encode(&page.cursor);
-            names.extend(page.names);
-            if !page.truncated {
-                break;
-            }
-        }
-        let Some(mut changed_groups) = self.groups_without(&names) else {
+        let changes_max = self.entry.objects / OBJECTS_PER_LOOKUP;
+        let Some((numbers, cursor)) = read_names(cluster, scope, start_cursor, changes_max)? else {
             return Ok(None);
         };
-        let lookups = stream::iter(&names)
+        let Some(mut changed_groups) = self.groups_without(&numbers) else {
+            return Ok(None);
+        };
+        let lookups = stream::iter(numbers.keys())
             .map(|name| metadata::fetch_versions(&cluster.client, scope, Some(name.as_str())))
             .buffered(LOOKUP_CONCURRENCY);
         let versions = cluster.runtime.block_on(lookups.try_concat())?;
@@ -108,44 +96,35 @@ impl<'a> PreviousBucket<'a> {
             .progress
             .listed
             .fetch_add(versions.len() as u64, Relaxed);
-        distribute(versions, self.digits, &mut changed_groups);
+        distribute(versions, &numbers, &mut changed_groups)?;
         Ok(Some(Changes {
             ungrouped: Vec::new(),
             changed_groups,
             previous_groups: self.groups.clone(),
             cursor,
-            start_cursor: self.entry.change_cursor.clone(),
+            start_cursor: start_cursor.clone(),
         }))
     }
 
-    /// Reads the groups to which `names` belong, and omits the versions of those objects. Returns
-    /// `None` if a group is unreadable.
-    fn groups_without(&self, names: &BTreeSet<String>) -> Option<VersionsByGroup> {
-        let scope = &self.entry.scope;
-        let mut keys = BTreeSet::new();
-        let mut affected = VersionsByGroup::new();
-        for name in names {
-            let key = ObjectKey::in_bucket(
-                scope.tenant.clone(),
-                scope.bucket()?.clone(),
-                name.parse().ok()?,
-            );
-            affected
-                .entry(groups::name_of(&key, self.digits))
-                .or_default();
-            keys.insert(key);
-        }
-        for (name, versions) in &mut affected {
+    /// Reads the groups to which the `changed` objects belong, and omits the versions of those objects.
+    /// Returns `None` if a group is unreadable.
+    fn groups_without(&self, changed: &Numbers) -> Option<VersionsByGroup> {
+        let names = BTreeSet::from_iter(changed.values().map(|number| groups::name_of(*number)));
+        let read = |name: &String| {
+            let mut versions = Vec::new();
             if let Some(totals) = self.groups.get(name) {
-                let group = metadata::read_group(self.snapshot, scope, name, *totals).ok()?;
-                versions.extend(
-                    group
-                        .into_versions()
-                        .filter(|version| !keys.contains(&version.key)),
-                );
+                let group = metadata::read_group(self.snapshot, &self.entry.scope, name, *totals)?;
+                let is_unchanged = |version: &Version| !changed.contains_key(name_of(version));
+                versions.extend(group.into_versions().filter(is_unchanged));
             }
-        }
-        Some(affected)
+            Ok::<_, std::io::Error>((name.clone(), versions))
+        };
+        let groups = parallel::try_map(
+            &Vec::from_iter(names),
+            self.snapshot.read_concurrency(),
+            read,
+        );
+        groups.ok().map(VersionsByGroup::from_iter)
     }
 }
 
@@ -162,7 +141,7 @@ pub fn fetch(
     }
     let mut changes = Changes::default();
     if scope.bucket().is_some() {
-        changes.cursor = BASE64_STANDARD.encode(read_feed(cluster, scope, "")?.cursor);
+        changes.cursor = BASE64_STANDARD.encode(read_feed(cluster, scope, None)?.cursor);
     }
     let versions =
         cluster
@@ -173,13 +152,12 @@ pub fn fetch(
         .listed
         .fetch_add(versions.len() as u64, Relaxed);
     // A bucket that shrinks keeps its groups, so that the paths of its files stay the same.
-    let digits = groups::digits_for(versions.len() as u64)
-        .max(previous.as_ref().map(|previous| previous.digits));
-    let Some(digits) = digits.filter(|_| scope.bucket().is_some()) else {
+    let is_large = previous.is_some() || versions.len() > groups::UNGROUPED_VERSIONS_MAX;
+    if !is_large || scope.bucket().is_none() {
         changes.ungrouped = versions;
         return Ok(changes);
-    };
-    if let Some(previous) = previous.filter(|previous| previous.digits == digits) {
+    }
+    if let Some(previous) = previous {
         changes.changed_groups = previous
             .groups
             .keys()
@@ -187,18 +165,46 @@ pub fn fetch(
             .collect();
         changes.previous_groups = previous.groups;
     }
-    distribute(versions, digits, &mut changes.changed_groups);
+    // The feed is read after the listing, so that it has every name.
+    let (numbers, _) = read_names(cluster, scope, "", u64::MAX)?.unwrap_or_default();
+    distribute(versions, &numbers, &mut changes.changed_groups)?;
     Ok(changes)
 }
 
-fn read_feed(
+/// Returns the names that have changed after `cursor`, and the cursor that follows them. Returns `None`
+/// if the cursor is unknown, or if there are more than `names_max`.
+fn read_names(
     cluster: &ClusterSource,
     bucket: &ObjectScope,
     cursor: &str,
+    names_max: u64,
+) -> Result<Option<(Numbers, String)>, RequestError> {
+    let mut cursor = cursor.to_owned();
+    let mut numbers = Numbers::new();
+    loop {
+        let page = read_feed(cluster, bucket, Some(&cursor))?;
+        numbers.extend(page.names.into_iter().zip(page.numbers));
+        if page.needs_full_listing || numbers.len() as u64 > names_max {
+            return Ok(None);
+        }
+        cursor = BASE64_STANDARD.encode(&page.cursor);
+        if !page.truncated {
+            return Ok(Some((numbers, cursor)));
+        }
+    }
+}
+
+/// Returns the page after `cursor`. Without a cursor, returns only the position of the end of the feed.
+fn read_feed(
+    cluster: &ClusterSource,
+    bucket: &ObjectScope,
+    cursor: Option<&str>,
 ) -> Result<v1::ListChangedObjectsResponse, RequestError> {
+    let position = cursor.and_then(|cursor| BASE64_STANDARD.decode(cursor).ok());
     let request = v1::ListChangedObjectsRequest {
         scope: bucket.to_string(),
-        cursor: BASE64_STANDARD.decode(cursor).unwrap_or_default().into(),
+        from_start: position.is_some(),
+        cursor: position.unwrap_or_default().into(),
     };
     match cluster.runtime.block_on(cluster.client.call(request)) {
         // The bucket was deleted after the tenant was listed.
@@ -211,11 +217,24 @@ fn read_feed(
 }
 
 /// Adds each version to its group, and moves its path into the directory of that group.
-fn distribute(versions: Vec<Version>, digits: usize, by_group: &mut VersionsByGroup) {
+fn distribute(
+    versions: Vec<Version>,
+    numbers: &Numbers,
+    by_group: &mut VersionsByGroup,
+) -> Result<(), RequestError> {
     for mut version in versions {
-        let name = groups::name_of(&version.key, digits);
+        let number = numbers.get(name_of(&version)).ok_or_else(|| {
+            let text = "an object is missing from the change feed of its bucket";
+            RequestError::new(Class::Retry, ErrorCode::Internal, text)
+        })?;
+        let name = groups::name_of(*number);
         let file_name = version.path.rsplit('/').next().unwrap_or_default();
         version.path = format!("{}/{file_name}", groups::dir(&name));
         by_group.entry(name).or_default().push(version);
     }
+    Ok(())
+}
+
+fn name_of(version: &Version) -> &str {
+    version.key.object_name().map_or("", |name| name.as_str())
 }

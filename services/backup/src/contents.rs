@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     manifest::{Manifest, Part},
-    metadata::{self, RetentionDate, SnapshotFiles},
+    metadata::{self, Placement, RetentionDate, SnapshotFiles},
+    parallel,
     table::Table,
 };
 
@@ -48,6 +49,8 @@ pub struct ContentsEntry {
     /// The retention dates of a study, including dates from rules that have since been removed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub retention: Vec<RetentionDate>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub placement: Option<Placement>,
 }
 
 /// The cluster's listing of a study or bucket. If the listing is unchanged, the content is
@@ -83,7 +86,13 @@ impl ContentsEntry {
             listing,
             change_cursor: String::new(),
             retention: Vec::new(),
+            placement: None,
         }
+    }
+
+    /// Returns the pinned or the cold profile of a study.
+    pub(crate) fn assigned_profile(&self) -> Option<&String> {
+        self.placement.as_ref()?.profile()
     }
 
     pub(crate) fn is_study_with_files(&self) -> bool {
@@ -149,17 +158,16 @@ pub(crate) fn find(
             .or_default()
             .insert(scope.to_string());
     }
-    let mut found = BTreeMap::new();
-    for (shard, keys) in keys_by_shard {
-        let entries: Vec<ContentsEntry> =
-            Table::Contents.select(root, &shard, |key| keys.contains(key))?;
-        found.extend(
-            entries
-                .into_iter()
-                .map(|entry| (entry.scope.clone(), entry)),
-        );
-    }
-    Ok(found)
+    let select = |(shard, keys): &(String, BTreeSet<String>)| {
+        Table::Contents.select::<ContentsEntry>(root, shard, |key| keys.contains(key))
+    };
+    let shards = parallel::try_map(
+        &Vec::from_iter(keys_by_shard),
+        root.read_concurrency(),
+        select,
+    )?;
+    let entries = shards.into_iter().flatten();
+    Ok(entries.map(|entry| (entry.scope.clone(), entry)).collect())
 }
 
 pub(crate) fn shard_of(scope: &ObjectScope) -> String {

@@ -20,7 +20,7 @@ use crate::{
     Error, Snapshot,
     contents::{self, CollectionListing, ContentsEntry, PartMember},
     manifest::{MANIFEST_FILE, Manifest, Part, Restart},
-    metadata::{self, IdentityRow, RetentionDate},
+    metadata::{self, IdentityRow, Placement, RetentionDate},
     restic::Indexed,
     source::{ClusterSource, Feed, archive},
     table::{Edits, Table},
@@ -213,7 +213,11 @@ impl Draft {
             };
             self.manifest.part_mut(entry.part).blobs +=
                 listing.blobs().saturating_sub(entry.listing.blobs());
-            entry.complete &= entry.listing == listing;
+            // Moving a study changes the profiles in its metadata, but not its listing.
+            let old_profile = entry.assigned_profile().cloned();
+            entry.placement = change.placement.and_then(Placement::from_record);
+            entry.complete &=
+                entry.listing == listing && entry.assigned_profile() == old_profile.as_ref();
             entry.listing = listing;
             entry.retention = change.dates.into_iter().map(RetentionDate::from).collect();
             self.manifest.pending += u64::from(!entry.complete && !was_pending);

@@ -4,6 +4,8 @@ use pacsvault_model::ids::WallMillis;
 use rustic_core::TreeId;
 use serde::{Deserialize, Serialize};
 
+use crate::metadata::CatalogIncarnation;
+
 /// An entry in the snapshot list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SnapshotEntry {
@@ -27,6 +29,7 @@ pub struct SnapshotInfo {
     pub format: u32,
     /// The ID of the cluster that was backed up.
     pub cluster: String,
+    pub incarnation: CatalogIncarnation,
     /// The tenants in the snapshot.
     pub tenants: Vec<String>,
     /// The time at which the backup finished, in milliseconds since the Unix epoch.

@@ -19,6 +19,9 @@ use pacsvault_view::text::count_text;
 
 use crate::JobProgress;
 
+/// A frequent job can miss a few runs, for example while its host is restarted.
+const TOLERATED_DELAY_MIN: Duration = Duration::from_mins(45);
+
 /// A running job whose result is reported to the cluster.
 pub struct Job {
     kind: JobKind,
@@ -44,7 +47,7 @@ impl Job {
 
     /// Reports `outcome` under the job name `name`. The outcome is a description if the job
     /// succeeded, and an error code if it failed. If the job has an `interval`, the next run is
-    /// overdue after 1.25 times that interval.
+    /// overdue when it is late by a quarter of that interval, and by at least 45 minutes.
     ///
     /// # Errors
     /// Fails if the cluster is unavailable, or if the caller lacks the operator or backup role.
@@ -55,8 +58,10 @@ impl Job {
         interval: Option<Duration>,
         outcome: Result<&str, ErrorCode>,
     ) -> Result<(), RequestError> {
-        let overdue_after_ms =
-            |interval: Duration| u64::try_from(interval.as_millis() * 5 / 4).unwrap_or(u64::MAX);
+        let overdue_after_ms = |interval: Duration| {
+            let limit = interval.saturating_add(TOLERATED_DELAY_MIN.max(interval / 4));
+            u64::try_from(limit.as_millis()).unwrap_or(u64::MAX)
+        };
         let report = v1::JobReport {
             kind: self.kind.as_str().to_owned(),
             name: name.to_owned(),

@@ -19,7 +19,8 @@
 //!
 //! - Storage: `location`, `store` and `remote` access the files of a repository, and `backend`
 //!   adapts them to `rustic_core`. [`environment`] reads the location and password from restic's
-//!   environment variables. `restic` opens the root or a part. `parallel` overlaps reads.
+//!   environment variables. `restic` opens the root or a part. `parallel` overlaps reads, and
+//!   `read_plan` combines them.
 //! - Format: [`repository`] opens a repository, [`entry`] describes its snapshots, and [`snapshot`]
 //!   reads one. [`manifest`], [`table`], [`contents`] and [`metadata`] define its files.
 //! - Backup: [`run`], `draft`, `walk` and `source` create a snapshot, with the help of `changes` and
@@ -45,6 +46,7 @@ pub mod metadata;
 mod parallel;
 mod progress;
 pub mod pruning;
+mod read_plan;
 pub mod recover;
 mod remote;
 pub mod repository;

@@ -53,16 +53,16 @@ use self::json::to_timestamp;
 pub use self::{
     bucket::{Bucket, VersionSettings},
     catalog::{
-        AUDIT_DIR, CA_FILE, CATALOG_DIR, CHECKPOINT_FILE, CLUSTER_FILE, CONFIG_FILE, Cluster,
-        HOLDS_FILE, HOSTS_FILE, LegalHold, POLICY_FILE, Profile, REASONS_DIR, REPORTS_FILE,
-        RetentionDate,
+        AUDIT_DIR, CA_FILE, CATALOG_DIR, CHECKPOINT_FILE, CLUSTER_FILE, CONFIG_FILE,
+        CatalogIncarnation, Cluster, HOLDS_FILE, HOSTS_FILE, LegalHold, POLICY_FILE, Placement,
+        Profile, REASONS_DIR, REPORTS_FILE, RetentionDate,
     },
     files::{CatalogFile, SnapshotFiles, read_json},
     identity::IdentityPage,
     json::{FORMAT_VERSION, to_wall_millis},
 };
 pub(crate) use self::{
-    catalog::{empty_tenants, export_catalog},
+    catalog::{export_catalog, fetch_overview},
     files::invalid_data,
     identity::IdentityRow,
     json::{pretty_json, text},
@@ -84,7 +84,7 @@ pub(crate) const LOOKUP_CONCURRENCY: usize = 16;
 
 /// All versions of a study or bucket, except for deleted versions and disposable ones (derived or
 /// temporary data; see `is_disposable`).
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub struct Collection {
     /// The format version. See [`FORMAT_VERSION`].
     pub format: u32,
@@ -104,7 +104,7 @@ pub struct Collection {
 
 /// The metadata of one object version. It does not implement `Debug`, because names and attributes
 /// can contain PHI.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub struct Version {
     /// The path relative to the collection's [`scope_dir`], with `/` as the separator.
     pub path: String,
@@ -132,6 +132,9 @@ pub struct Version {
     /// The Object Lock settings and tags of a version in a bucket.
     #[serde(rename = "s3", default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<VersionSettings>,
+    /// The catalog record of an instance that was listed by the cluster, with which it can be read.
+    #[serde(skip)]
+    pub(crate) record: Option<Arc<CommittedVersion>>,
 }
 
 /// The writer of a version. The JSON field names match those of the audit log.
@@ -208,6 +211,7 @@ impl Version {
                 &key,
                 (Some(committed.version) != current).then_some(committed.version),
             ),
+            record: key.is_instance().then(|| Arc::new(committed.clone())),
             key,
             version: committed.version.0,
             current: Some(committed.version) == current,
@@ -448,6 +452,10 @@ impl SnapshotFiles for RestoredDir {
         Ok(Arc::new(Self(self.0.clone())))
     }
 
+    fn for_reading(self: Arc<Self>, _: &[String]) -> Arc<dyn SnapshotFiles> {
+        self
+    }
+
     fn list(&self, dir: &str) -> io::Result<Vec<String>> {
         fs::read_dir(self.0.join(dir))?
             .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
@@ -502,14 +510,7 @@ pub(crate) fn read_group(
 ) -> io::Result<Collection> {
     let file = format!("{}/{}", scope_dir(scope), groups::metadata_path(name));
     let group = read_metadata_file(snapshot, scope, &file)?;
-    let is_member = |version: &Version| groups::name_of(&version.key, name.len()) == name;
-    if group.totals() == Some(totals)
-        && group
-            .versions
-            .iter()
-            .chain(&group.delete_markers)
-            .all(is_member)
-    {
+    if group.totals() == Some(totals) {
         Ok(group)
     } else {
         Err(invalid_data(
@@ -528,8 +529,9 @@ pub(crate) fn read_metadata_file(
     let collection: Collection = read_json(snapshot, file)?;
     check_format(file, collection.format)?;
     let has_versions = !collection.versions.is_empty() || !collection.delete_markers.is_empty();
+    let is_group_name = |name: &String| name.parse::<u64>().is_ok();
     let has_valid_groups = collection.groups.is_empty()
-        || (!has_versions && groups::digits_of(&collection.groups).is_some());
+        || (!has_versions && collection.groups.keys().all(is_group_name));
     let mut seen = BTreeSet::new();
     let is_relative_path = |version: &Version| {
         version

@@ -19,6 +19,7 @@ mod content;
 mod identity;
 mod proposal;
 mod read;
+mod storage;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -41,7 +42,7 @@ use pacsvault_model::{
     },
     config::ClusterConfig,
     ids::{Digest, ObjectScope, VersionNumber},
-    layout::NodeState,
+    layout::{Layout, NodeState},
     limits::COMMANDS_PER_ENTRY_MAX,
     origin::Principal,
     policy::Policy,
@@ -57,6 +58,7 @@ pub(crate) use self::content::rehearse;
 pub use self::{
     content::{Copier, CopyTotals, CorruptFile, Selection},
     identity::{IdentityRecovery, IdentityTotals},
+    storage::{Space, StoragePlan},
 };
 use self::{
     proposal::propose,
@@ -106,6 +108,11 @@ pub struct DisasterRecovery {
     pub policy: Policy,
     /// The configuration of the original cluster.
     pub config: ClusterConfig,
+    pub storage: StoragePlan,
+    /// The tenants whose cold tier is disabled, because this cluster cannot satisfy its profile.
+    pub disabled_cold_tiers: Vec<String>,
+    /// Whether the original cluster is still in use. It cannot change after the recovery has begun.
+    pub is_rehearsal: bool,
     /// The Merkle root of the audit log. The cluster uses it to identify the recovery.
     audit_root: Digest,
     /// The number of audit records that an earlier run has already restored.
@@ -115,6 +122,36 @@ pub struct DisasterRecovery {
     hosts: Vec<v1::Host>,
     client: Client,
     snapshot: Arc<dyn SnapshotFiles>,
+}
+
+/// Returns whether the cluster has the merges, rejections and legal holds that the snapshot has, or has
+/// changed them since. Content from any other snapshot could be shown under the wrong patient. The result
+/// is `false` for files that were restored without `catalog/`.
+///
+/// # Errors
+/// Fails if the snapshot is corrupt, or if a request to the cluster fails.
+pub async fn has_history_of(
+    client: &Client,
+    snapshot: &Arc<dyn SnapshotFiles>,
+) -> Result<bool, Error> {
+    let list = |files: &dyn SnapshotFiles| metadata::list_sorted(files, metadata::CATALOG_DIR);
+    let names = read_blocking(snapshot, list).await?;
+    if !names
+        .iter()
+        .any(|name| metadata::CLUSTER_FILE.ends_with(name))
+    {
+        return Ok(false);
+    }
+    let overview = client.governance().overview().await?;
+    let original: metadata::Cluster = load_json(snapshot, metadata::CLUSTER_FILE).await?;
+    let layout = client.coordinator().linearizable_layout().await?;
+    let precedes_recovery = |recovery: &v1::RecoveryRecord| {
+        original.audit_records <= recovery.records && original.cluster == layout.cluster.to_string()
+    };
+    Ok(
+        original.incarnation == metadata::CatalogIncarnation::of(&layout, &overview)
+            || overview.recovery.as_ref().is_some_and(precedes_recovery),
+    )
 }
 
 fn recovery_rejected(text: impl Into<String>) -> Error {
@@ -229,6 +266,7 @@ impl DisasterRecovery {
         client: &Client,
         snapshot: Arc<dyn SnapshotFiles>,
         ca_pem: &str,
+        is_rehearsal: bool,
     ) -> Result<Self, Error> {
         let cluster: metadata::Cluster = load_json(&snapshot, metadata::CLUSTER_FILE).await?;
         metadata::check_format(metadata::CLUSTER_FILE, cluster.format).map_err(corrupt)?;
@@ -236,8 +274,15 @@ impl DisasterRecovery {
         let manifest = read_blocking(&snapshot, Manifest::read).await?;
         // This also detects a missing or corrupt file before the cluster is modified.
         let mut erased = BTreeSet::new();
+        let mut content_bytes = BTreeMap::new();
         let mut files = read_table::<ContentsEntry>(&snapshot, Table::Contents).await?;
         while let Some(entries) = files.try_next().await? {
+            for entry in &entries {
+                let total: &mut u64 = content_bytes
+                    .entry(entry.assigned_profile().cloned())
+                    .or_default();
+                *total = total.saturating_add(entry.size_bytes);
+            }
             let scopes = entries.into_iter().map(|entry| entry.scope);
             erased.extend(scopes.filter(|scope| erasures.contains(&scope.to_string())));
         }
@@ -263,9 +308,19 @@ impl DisasterRecovery {
                 && !matches!(subject(host), Some(Principal::Node(_)))
                 && !overview.hosts.iter().any(is_bound)
         });
+        let began_as_rehearsal = overview.recovery.as_ref().map(|state| state.is_rehearsal);
         let (state, restored_records) = Self::state_of(overview, audit_root)?;
+        if is_rehearsal && began_as_rehearsal == Some(false) {
+            return Err(recovery_rejected(
+                "cannot continue as a rehearsal: this recovery was started without --rehearsal; wipe \
+                 the nodes and start again",
+            ));
+        }
+        let layout = client.coordinator().linearizable_layout().await?;
+        let storage = StoragePlan::new(&layout, &cluster, &content_bytes);
         let mut policy: v1::Policy = load_json(&snapshot, metadata::POLICY_FILE).await?;
-        let former_nodes = Self::find_former_nodes(client, &cluster, &policy).await?;
+        let former_nodes = Self::find_former_nodes(&layout, &cluster, &policy)?;
+        let disabled_cold_tiers = storage.disable_cold_tiers(&mut policy);
         policy
             .blocked
             .extend(former_nodes.iter().map(|name| format!("node/{name}")));
@@ -304,6 +359,9 @@ impl DisasterRecovery {
             hosts,
             policy,
             config,
+            storage,
+            disabled_cold_tiers,
+            is_rehearsal: began_as_rehearsal.unwrap_or(is_rehearsal),
             audit_root,
             restored_records,
             snapshot,
@@ -351,12 +409,11 @@ impl DisasterRecovery {
 
     /// Returns the nodes of the `original` cluster that are not members of this cluster and are not
     /// yet blocked. Fails if `policy` blocks a current member.
-    async fn find_former_nodes(
-        client: &Client,
+    fn find_former_nodes(
+        layout: &Layout,
         original: &metadata::Cluster,
         policy: &v1::Policy,
     ) -> Result<Vec<String>, Error> {
-        let layout = client.coordinator().linearizable_layout().await?;
         let members = layout
             .nodes
             .values()
@@ -393,17 +450,17 @@ impl DisasterRecovery {
 
     /// Closes the cluster to other clients, and restores everything that must precede the content.
     ///
-    /// `on_progress` receives the number of audit records restored so far. Returns a message for
-    /// each profile that this cluster cannot satisfy.
+    /// `on_progress` receives the number of audit records restored so far.
     ///
     /// # Errors
     /// Fails if the snapshot is corrupt, or if the cluster rejects a step.
-    pub async fn begin(&self, on_progress: impl Fn(u64)) -> Result<Vec<String>, Error> {
+    pub async fn begin(&self, on_progress: impl Fn(u64)) -> Result<(), Error> {
         let revoked = self.policy.message().blocked.clone();
         self.apply_steps([RecoveryStep::Begin {
             records: self.audit_records,
             root: self.audit_root,
             blocked: revoked,
+            is_rehearsal: self.is_rehearsal,
         }])
         .await?;
         let mut segments = audit_segments(&self.snapshot).await?;
@@ -419,7 +476,16 @@ impl DisasterRecovery {
         };
         self.apply_steps(self.holds.iter().cloned().map(to_hold_step))
             .await?;
-        self.restore_retention_dates().await?;
+        self.restore_for_each_study(|entry| {
+            let to_record = |date: metadata::RetentionDate| v1::RetentionDate {
+                rule: date.rule,
+                until_millis: metadata::to_wall_millis(date.until).0,
+                if_latest: date.if_latest,
+            };
+            let dates = Vec::from_iter(entry.retention.into_iter().map(to_record));
+            (!dates.is_empty()).then_some(RecoveryStep::Dates(entry.scope, dates))
+        })
+        .await?;
         let mut files = read_table(&self.snapshot, Table::Identity).await?;
         while let Some(pages) = files.try_next().await? {
             for step in self.identity.steps(pages) {
@@ -434,24 +500,23 @@ impl DisasterRecovery {
         };
         self.apply_steps(self.reports.iter().filter_map(to_report_step))
             .await?;
-        self.restore_profiles().await
+        for (profile, is_default) in self.storage.changes.iter().cloned() {
+            self.client.admin().set_profile(profile, is_default).await?;
+        }
+        Ok(())
     }
 
-    async fn restore_retention_dates(&self) -> Result<(), Error> {
-        let to_record = |date: metadata::RetentionDate| v1::RetentionDate {
-            rule: date.rule,
-            until_millis: metadata::to_wall_millis(date.until).0,
-            if_latest: date.if_latest,
-        };
+    async fn restore_for_each_study(
+        &self,
+        to_step: impl Fn(ContentsEntry) -> Option<RecoveryStep>,
+    ) -> Result<(), Error> {
         let mut steps = Vec::new();
         let mut files = read_table::<ContentsEntry>(&self.snapshot, Table::Contents).await?;
         while let Some(entries) = files.try_next().await? {
-            for entry in entries {
-                if !entry.retention.is_empty() && !self.erased.contains(&entry.scope) {
-                    let dates = entry.retention.into_iter().map(to_record).collect();
-                    steps.push(RecoveryStep::Dates(entry.scope, dates));
-                }
-            }
+            let restored = entries
+                .into_iter()
+                .filter(|entry| !self.erased.contains(&entry.scope));
+            steps.extend(restored.filter_map(&to_step));
             if steps.len() >= COMMANDS_PER_ENTRY_MAX {
                 self.apply_steps(std::mem::take(&mut steps)).await?;
             }
@@ -496,46 +561,8 @@ impl DisasterRecovery {
         Ok(())
     }
 
-    /// Restores the profiles. A profile that this cluster already has is not replaced, because it
-    /// was chosen for this cluster's sites. Returns a message for each profile that was skipped
-    /// because this cluster cannot meet its durability target.
-    async fn restore_profiles(&self) -> Result<Vec<String>, Error> {
-        let layout = self.client.coordinator().linearizable_layout().await?;
-        let mut skipped_profiles = Vec::new();
-        let mut restored: std::collections::BTreeSet<_> = layout.profiles.keys().cloned().collect();
-        // A pack profile must exist before the profiles that name it.
-        let mut originals: Vec<_> = self.cluster.profiles.iter().collect();
-        originals.sort_by_key(|original| {
-            original
-                .to_layout()
-                .is_some_and(|profile| profile.pack_profile.is_some())
-        });
-        for original in originals {
-            let is_default = original.name.as_str() == self.cluster.default_profile;
-            let profile = match layout.profiles.get(&original.name) {
-                Some(existing) => (is_default && layout.default_profile != original.name)
-                    .then(|| existing.clone()),
-                None => original.to_layout(),
-            };
-            let Some(mut profile) = profile else { continue };
-            profile
-                .pack_profile
-                .take_if(|name| !restored.contains(name));
-            match self.client.admin().set_profile(profile, is_default).await {
-                Err(error) if error.code == ErrorCode::TargetUnachievable => {
-                    skipped_profiles.push(format!("{}: {error}", original.name))
-                }
-                result => {
-                    result?;
-                    restored.insert(original.name.clone());
-                }
-            }
-        }
-        Ok(skipped_profiles)
-    }
-
-    /// Reserves the numbers of deleted versions, restores the bucket settings, the configuration and
-    /// the enrollments, and opens the cluster with the original policy. Returns the key and the problem of each setting
+    /// Reserves the numbers of deleted versions, restores the tiers, the bucket settings, the
+    /// configuration and the enrollments, and opens the cluster with the original policy. Returns the key and the problem of each setting
     /// that was omitted because it names a site or a profile that this cluster lacks.
     ///
     /// # Errors
@@ -550,6 +577,13 @@ impl DisasterRecovery {
             )
             .await?;
         }
+        self.restore_for_each_study(|entry| {
+            Some(RecoveryStep::Placement(
+                entry.scope,
+                entry.placement?.into_record(),
+            ))
+        })
+        .await?;
         // Buckets are configured after the content is restored, so that their default retention
         // does not apply to restored versions. Batches are small because each bucket can have 512
         // KiB of settings.

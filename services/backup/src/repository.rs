@@ -141,10 +141,10 @@ impl Repository {
 
     /// Removes the snapshots in `entries` and the data that only they reference.
     ///
-    /// Unused packs (the files in which restic stores data) are first only marked for deletion. A
-    /// call that runs at least `grace` later deletes them, or recovers them if a concurrent backup
-    /// has referenced them in the meantime. Likewise, a snapshot of a part is kept for `grace`
-    /// after it was stored, because a concurrent backup may be about to reference it.
+    /// Packs (the files in which restic stores data) and the snapshots of parts are kept for `grace`
+    /// after they were stored, because a concurrent backup may be about to reference them. Older
+    /// unused packs are first only marked for deletion. A call that runs at least `grace` later
+    /// deletes them, or recovers them if a backup has referenced them in the meantime.
     ///
     /// # Errors
     /// Fails if the credentials do not permit deletion, or if the repository is corrupt. Data that
@@ -255,6 +255,7 @@ fn prune(
         .map_err(Error::repository("remove the snapshots"))?;
     // No unused data is tolerated, because it can belong to an erased study.
     let options = PruneOptions::default()
+        .keep_pack(grace)
         .keep_delete(grace)
         .max_unused(LimitOption::Percentage(0))
         .max_repack(LimitOption::Unlimited);
@@ -271,8 +272,8 @@ fn prune(
 }
 
 /// Returns the entry whose ID starts with `id`, or the result of [`find_latest`] if `id` is `None` or
-/// `latest`. Also returns a warning if the snapshot is not good, or is the latest only because later
-/// ones are unusable.
+/// `latest`. Also returns a warning if the snapshot is not good, if it is the latest only because later
+/// ones are unusable, or if it is the latest of clusters that were in use at the same time.
 ///
 /// # Errors
 /// Fails if there is no such snapshot.
@@ -295,6 +296,18 @@ pub fn select<'a>(
                 other.short_id(),
                 Date(other.time),
                 state.name()
+            ));
+        }
+        let is_rival = |(own, other_info): (&SnapshotInfo, &SnapshotInfo)| {
+            own.incarnation != other_info.incarnation && other.time.0 > own.incarnation.since_millis
+        };
+        let infos = entry.info.as_ref().zip(other.info.as_ref());
+        if id.is_none() && has_plausible_time(other) && infos.is_some_and(is_rival) {
+            return Some(format!(
+                "snapshots {} and {} are from different clusters that were in use at the same \
+                 time, so one of them may be from a rehearsal",
+                entry.short_id(),
+                other.short_id()
             ));
         }
         (other.id == entry.id && state != SnapshotState::Good).then(|| {

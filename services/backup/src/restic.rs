@@ -147,6 +147,11 @@ impl Restic {
     /// Opens the repository and loads its index. The caller must choose its snapshots first, so that
     /// the index covers all data that they reference.
     pub fn open_indexed(&self) -> Result<Arc<Indexed>, Error> {
+        // A concurrent `forget` can replace the index files after they have been listed.
+        self.load_index().or_else(|_| self.load_index())
+    }
+
+    fn load_index(&self) -> Result<Arc<Indexed>, Error> {
         let (repository, backend) = self.open(AccessMode::Archive)?;
         Ok(Arc::new(Indexed {
             restic: self.clone(),

@@ -102,8 +102,8 @@ impl Snapshot {
             return Ok(None);
         };
         let paths = KeyPaths::new(&collection);
-        Self::for_each_version(&collection, progress, |path, version| {
-            self.copy_verified(path, version.blake3, &target.join(paths.path(version)))?;
+        self.for_each_version(&collection, progress, |files, path, version| {
+            files.copy_verified(path, version.blake3, &target.join(paths.path(version)))?;
             progress.record_version(version.size_bytes);
             progress
                 .renamed
@@ -139,26 +139,26 @@ impl Snapshot {
         )
     }
 
-    /// Calls `visit` concurrently with the path and metadata of each version in a study or bucket.
-    /// Corruption is recorded in `progress` and does not stop the iteration.
+    /// Calls `visit` concurrently with the path and metadata of each version in a study or bucket,
+    /// and with the snapshot from which to read it. Corruption is recorded in `progress` and does not stop the iteration.
     pub(crate) fn for_each_version(
+        &self,
         collection: &Collection,
         progress: &JobProgress,
-        visit: impl Fn(&str, &Version) -> Result<(), Error> + Sync,
+        visit: impl Fn(&Self, &str, &Version) -> Result<(), Error> + Sync,
     ) -> Result<(), Error> {
         let versions = &collection.versions;
         let dir = metadata::scope_dir(&collection.scope);
+        let path_of = |version: &Version| format!("{dir}/{}", version.path);
+        let files = self.with_read_plan(&Vec::from_iter(versions.iter().map(path_of)));
         parallel::try_map(versions, READ_CONCURRENCY, |version| {
-            on_corruption(
-                visit(&format!("{dir}/{}", version.path), version),
-                |message| {
-                    progress.record_object_problem(
-                        &version.key,
-                        message,
-                        "cannot read an intact copy of",
-                    );
-                },
-            )
+            on_corruption(visit(&files, &path_of(version), version), |message| {
+                progress.record_object_problem(
+                    &version.key,
+                    message,
+                    "cannot read an intact copy of",
+                );
+            })
         })?;
         progress.done.fetch_add(1, Relaxed);
         Ok(())

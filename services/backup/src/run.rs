@@ -25,7 +25,7 @@ use crate::{
     checkpoint::CheckpointTimer,
     draft::{Draft, FeedState},
     entry::{SnapshotEntry, SnapshotInfo},
-    metadata::{self, AUDIT_DIR, REASONS_DIR, to_wall_millis},
+    metadata::{self, AUDIT_DIR, CatalogIncarnation, REASONS_DIR, to_wall_millis},
     pruning::{SnapshotState, classify},
     repository::{FORMAT_VERSION, has_plausible_time},
     source::{ClusterSource, Feed},
@@ -87,21 +87,36 @@ impl Repository {
         let layout = runtime.block_on(client.coordinator().recent_layout())?;
         let mut tenants = runtime.block_on(client.governance().tenants())?;
         tenants.sort();
-        let mut empty_tenants = runtime.block_on(metadata::empty_tenants(client))?;
-        empty_tenants.retain(|tenant| !tenants.contains(tenant));
+        let (overview, mentioned_tenants) = runtime.block_on(metadata::fetch_overview(client))?;
+        // A tenant that has stored no data can already have holds, merges and rejections.
+        let empty_tenants = Vec::from_iter(mentioned_tenants.into_iter().filter(|tenant| {
+            !tenants.contains(tenant) && !overview.tenants.contains(&tenant.to_string())
+        }));
         let mut info = SnapshotInfo {
             format: FORMAT_VERSION,
             cluster: layout.cluster.to_string(),
+            incarnation: CatalogIncarnation::of(&layout, &overview),
             tenants: tenants.iter().map(Tenant::to_string).collect(),
             ..SnapshotInfo::default()
         };
+        let mut entries = self.snapshots()?;
+        let is_own = |entry: &SnapshotEntry| {
+            let other = entry.info.as_ref();
+            other.is_some_and(|other| other.incarnation == info.incarnation)
+        };
+        if overview.recovery.is_some_and(|state| state.is_rehearsal) && !entries.iter().all(is_own)
+        {
+            let text = "cannot back up to this repository: the cluster is a rehearsal, and the \
+                        repository has snapshots of another cluster; create a separate repository \
+                        with `pacsvault backup init`";
+            return Err(Error::Repository(text.to_owned()));
+        }
         progress
             .is_append_only
             .store(self.root.denies_deletion(), Relaxed);
-        let mut entries = self.snapshots()?;
         let mut draft = Draft::new(
             self.root.open_indexed()?,
-            &parent_candidates(&entries, &info.cluster),
+            &parent_candidates(&entries, &info),
             options.part_blobs_max,
         );
         let is_included = |name: &String| {
@@ -258,15 +273,16 @@ impl Phase {
     }
 }
 
-/// Returns the IDs of the snapshots of `cluster`, latest first.
-fn parent_candidates<'a>(entries: &'a [SnapshotEntry], cluster: &str) -> Vec<&'a str> {
-    let is_of_cluster = |info: &SnapshotInfo| info.cluster == cluster;
-    entries
-        .iter()
-        .rev()
-        .filter(|entry| has_plausible_time(entry) && entry.info.as_ref().is_some_and(is_of_cluster))
-        .map(|entry| entry.id.as_str())
-        .collect()
+/// Returns the IDs of the snapshots on which `new` can build, latest first. Those of its own catalog
+/// precede the others of its cluster.
+fn parent_candidates<'a>(entries: &'a [SnapshotEntry], new: &SnapshotInfo) -> Vec<&'a str> {
+    let mut candidates = Vec::from_iter(entries.iter().rev().filter_map(|entry| {
+        let info = entry.info.as_ref()?;
+        (has_plausible_time(entry) && info.cluster == new.cluster)
+            .then_some((info.incarnation != new.incarnation, entry.id.as_str()))
+    }));
+    candidates.sort_by_key(|(is_of_other_catalog, _)| *is_of_other_catalog);
+    candidates.into_iter().map(|(_, id)| id).collect()
 }
 
 /// Sends the files of `catalog/` to the archiver. A failed cluster request is recorded as a

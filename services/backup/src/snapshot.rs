@@ -15,11 +15,18 @@ use std::{
 use bytes::{Buf, Bytes};
 use parking_lot::Mutex;
 use rustic_core::{
-    DataId, FileType, TreeId,
-    repofile::{BlobType, Node, SnapshotFile},
+    FileType, TreeId,
+    repofile::{Node, SnapshotFile},
 };
 
-use crate::{Error, entry::SnapshotEntry, manifest::Part, metadata, restic::Indexed};
+use crate::{
+    Error,
+    entry::SnapshotEntry,
+    manifest::Part,
+    metadata,
+    read_plan::{self, Blob},
+    restic::Indexed,
+};
 
 /// The number of cached directories, enough for the paths of all files that are read concurrently.
 const CACHED_DIRS_MAX: usize = 256;
@@ -40,6 +47,8 @@ pub struct Snapshot {
     indexed: Arc<Indexed>,
     /// An LRU cache of directories, most recently used first.
     dir_cache: Arc<Mutex<DirCache>>,
+    /// The blobs of the files whose reads have been planned, until each file is opened.
+    planned_files: Arc<Mutex<BTreeMap<String, Vec<Blob>>>>,
 }
 
 /// Reads a file in a snapshot, fetching its blobs on demand. Corruption is reported as an error of
@@ -47,7 +56,7 @@ pub struct Snapshot {
 pub struct FileReader {
     indexed: Arc<Indexed>,
     path: String,
-    blobs: vec::IntoIter<DataId>,
+    blobs: vec::IntoIter<Blob>,
     chunk: Bytes,
 }
 
@@ -58,6 +67,7 @@ impl Snapshot {
             root,
             indexed,
             dir_cache: Arc::default(),
+            planned_files: Arc::default(),
         }
     }
 
@@ -125,17 +135,30 @@ impl Snapshot {
                 self.entry.short_id()
             ))
         };
-        let blobs = self
+        let ids = self
             .node(path)?
             .filter(Node::is_file)
             .and_then(|node| node.content)
             .ok_or_else(missing)?;
+        let planned = self.planned_files.lock().remove(path);
+        let blobs = planned.unwrap_or_else(|| ids.into_iter().map(Blob::unplanned).collect());
         Ok(FileReader {
             indexed: self.indexed.clone(),
             path: path.to_owned(),
             blobs: blobs.into_iter(),
             chunk: Bytes::new(),
         })
+    }
+
+    /// Returns the same snapshot, prepared for reading `paths` once and in about this order. An
+    /// unreadable file is reported when it is opened.
+    pub(crate) fn with_read_plan(&self, paths: &[String]) -> Self {
+        let blobs_of = |path: &String| Some((path.clone(), self.node(path).ok()??.content?));
+        let files = read_plan::plan(&self.indexed, paths.iter().filter_map(blobs_of).collect());
+        Self {
+            planned_files: Arc::new(Mutex::new(files)),
+            ..self.clone()
+        }
     }
 
     pub(crate) fn node(&self, path: &str) -> Result<Option<Node>, Error> {
@@ -206,6 +229,14 @@ impl metadata::SnapshotFiles for Snapshot {
         ))
     }
 
+    fn read_concurrency(&self) -> usize {
+        self.indexed.restic.read_concurrency()
+    }
+
+    fn for_reading(self: Arc<Self>, paths: &[String]) -> Arc<dyn metadata::SnapshotFiles> {
+        Arc::new(self.with_read_plan(paths))
+    }
+
     fn list(&self, dir: &str) -> io::Result<Vec<String>> {
         let names = self
             .resolve_dir(dir)
@@ -227,14 +258,10 @@ impl metadata::SnapshotFiles for Snapshot {
 impl Read for FileReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.chunk.is_empty() {
-            let Some(id) = self.blobs.as_slice().first() else {
+            let Some(blob) = self.blobs.as_slice().first() else {
                 return Ok(0);
             };
-            let blob = self
-                .indexed
-                .repository
-                .get_blob_cached(&(**id).into(), BlobType::Data)
-                .map_err(Error::reading(&self.path));
+            let blob = blob.read(&self.indexed).map_err(Error::reading(&self.path));
             self.chunk = blob.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
             self.blobs.next();
         }

@@ -8,7 +8,7 @@
 //!   and a pass of the archiver fails unless every file was archived or recorded as skipped.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, VecDeque},
     ffi::OsStr,
     io::{self, Cursor, Read},
     iter::Map,
@@ -25,9 +25,16 @@ use futures::{
     StreamExt, TryStreamExt,
     stream::{self, BoxStream},
 };
-use pacsvault_client::{Client, read::ContentStream};
+use pacsvault_client::{
+    Client,
+    read::ContentStream,
+    retrieval::{Priority, Retrieval},
+};
 use pacsvault_coordinator::GetQuery;
-use pacsvault_model::ids::{ObjectScope, VersionNumber};
+use pacsvault_model::{
+    catalog::CommittedVersion,
+    ids::{ObjectScope, VersionNumber},
+};
 use pacsvault_ports::peer::{Class, ErrorCode, Freshness, RequestError};
 use parking_lot::Mutex;
 use rustic_core::jiff::{SignedDuration, Timestamp};
@@ -37,7 +44,11 @@ use rustic_core::{
 };
 use tokio::{
     runtime::Handle,
-    sync::{OwnedSemaphorePermit, Semaphore},
+    sync::{
+        OwnedSemaphorePermit, Semaphore,
+        mpsc::{UnboundedSender, unbounded_channel},
+        oneshot,
+    },
     task::JoinError,
 };
 
@@ -251,6 +262,32 @@ pub fn archive(
 }
 
 impl Feed {
+    /// Starts to read those small `versions` in `dir` that the parent snapshot lacks. Neighbors in a
+    /// pack are fetched together.
+    pub fn read_ahead(
+        &self,
+        dir: &str,
+        versions: &[Version],
+        cluster: &ClusterSource,
+    ) -> ReadAhead {
+        let wanted = versions.iter().filter(|version| {
+            cluster.client.reads_shards()
+                && version.record.is_some()
+                && version.size_bytes <= PREFETCH_BYTES_MAX
+                && !self.is_in_parent(&format!("{dir}/{}", version.path), version)
+        });
+        let records = wanted.filter_map(|version| version.record.clone());
+        ReadAhead::start(cluster, records.collect())
+    }
+
+    fn is_in_parent(&self, path: &str, version: &Version) -> bool {
+        let meta = version_node(path, version).meta;
+        self.parents
+            .iter()
+            .filter_map(|parent| parent.node(path).ok()?)
+            .any(|saved| saved.meta.size == meta.size && saved.meta.mtime == meta.mtime)
+    }
+
     /// Adds a version that is stored in the cluster. Its content is fetched only if the parent
     /// snapshot lacks it. If the read must be postponed, the version is omitted.
     pub fn add_version(
@@ -258,21 +295,10 @@ impl Feed {
         path: &str,
         version: Version,
         cluster: &Arc<ClusterSource>,
+        read_ahead: &mut ReadAhead,
     ) -> Result<(), Error> {
-        // The archiver detects changes by size and modification time. Adding the version number as
-        // nanoseconds distinguishes versions that were stored in the same millisecond.
-        let offset = SignedDuration::from_nanos((version.version % 1_000_000).into());
-        let node = new_node(
-            path,
-            NodeType::File,
-            version.size_bytes,
-            version.time.checked_add(offset).ok(),
-        );
-        let is_in_parent = self
-            .parents
-            .iter()
-            .filter_map(|parent| parent.node(path).ok()?)
-            .any(|saved| saved.meta.size == node.meta.size && saved.meta.mtime == node.meta.mtime);
+        let node = version_node(path, &version);
+        let is_in_parent = self.is_in_parent(path, &version);
         if !is_in_parent {
             if cluster.must_postpone() {
                 cluster.mark_omitted(&version);
@@ -284,9 +310,14 @@ impl Feed {
         let content = if is_in_parent || version.size_bytes > PREFETCH_BYTES_MAX {
             stream::once(open).try_flatten().boxed()
         } else {
-            let prefetch = cluster
-                .runtime
-                .spawn(async move { open.await?.bytes().await });
+            let fetched = read_ahead.request(&version);
+            let prefetch = cluster.runtime.spawn(async move {
+                // A single read also succeeds if the version has moved since it was listed.
+                match fetched.await {
+                    Ok(bytes) => Ok(bytes),
+                    Err(_) => open.await?.bytes().await,
+                }
+            });
             stream::once(prefetch).map(task_result).boxed()
         };
         let hasher = blake3::Hasher::new();
@@ -421,6 +452,51 @@ impl Feed {
     }
 }
 
+/// Reads the instances of one study in order, as they are requested.
+pub struct ReadAhead {
+    /// The instances that have not been requested.
+    records: VecDeque<Arc<CommittedVersion>>,
+    /// It has at most as many entries as the queue of the archiver.
+    requests: UnboundedSender<oneshot::Sender<Bytes>>,
+}
+
+impl ReadAhead {
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "a backup contains the stored bytes"
+    )]
+    fn start(cluster: &ClusterSource, records: VecDeque<Arc<CommittedVersion>>) -> Self {
+        let (requests, mut receiver) = unbounded_channel::<oneshot::Sender<Bytes>>();
+        let client = cluster.client.clone();
+        let versions = Vec::from_iter(records.iter().map(|record| (**record).clone()));
+        cluster.runtime.spawn(async move {
+            let mut retrieval = Retrieval::new(&client, versions, Priority::Throughput);
+            while let Some(reply) = receiver.recv().await
+                && let Some((_, Ok(file))) = retrieval.open_next().await
+                && let Ok(bytes) = file.into_original().bytes().await
+            {
+                drop(reply.send(bytes));
+            }
+        });
+        Self { records, requests }
+    }
+
+    /// The result is an error unless `version` is the next instance, and all reads have succeeded.
+    fn request(&mut self, version: &Version) -> oneshot::Receiver<Bytes> {
+        let (reply, receiver) = oneshot::channel();
+        let is_next = |next: &mut _| {
+            version
+                .record
+                .as_ref()
+                .is_some_and(|own| Arc::ptr_eq(own, next))
+        };
+        if self.records.pop_front_if(is_next).is_some() {
+            drop(self.requests.send(reply));
+        }
+        receiver
+    }
+}
+
 /// A file that occupies room in the queue until the archiver drops it.
 struct QueuedFile {
     content: Content,
@@ -438,6 +514,14 @@ pub fn task_result<T>(
     joined: Result<Result<T, RequestError>, JoinError>,
 ) -> Result<T, RequestError> {
     joined.map_err(|error| RequestError::new(Class::Bug, ErrorCode::Internal, error.to_string()))?
+}
+
+fn version_node(path: &str, version: &Version) -> Node {
+    // The archiver detects changes by size and modification time. Adding the version number as
+    // nanoseconds distinguishes versions that were stored in the same millisecond.
+    let offset = SignedDuration::from_nanos((version.version % 1_000_000).into());
+    let time = version.time.checked_add(offset).ok();
+    new_node(path, NodeType::File, version.size_bytes, time)
 }
 
 fn new_node(path: &str, kind: NodeType, size: u64, time: Option<Timestamp>) -> Node {

@@ -4,9 +4,10 @@
 //!
 //! Verification reads everything from the store, without a local cache, and writes nothing.
 
-use std::collections::{BTreeMap, BTreeSet, btree_map};
+use std::collections::{BTreeMap, BTreeSet};
 
 use pacsvault_model::ids::{Digest, ObjectScope};
+use parking_lot::Mutex;
 use rustic_core::{CheckOptions, FileType, ReadSubsetOption, TreeId};
 
 use crate::{
@@ -15,12 +16,19 @@ use crate::{
     entry::SnapshotEntry,
     error::one_line_message,
     manifest::{Manifest, Part},
-    metadata, parallel,
+    metadata::{self, SnapshotFiles},
+    parallel,
     repository::{find_by_prefix, find_latest, list_snapshots},
     restic::Restic,
     restore::record_corruption,
     table::Table,
 };
+
+/// The number of versions and their size in bytes.
+type Totals = (u64, u64);
+/// The totals of the directories that were already examined, by their tree and by a digest of the paths
+/// that it is expected to contain.
+type TotalsCache = Mutex<BTreeMap<(TreeId, Digest), Option<Totals>>>;
 
 /// One of several partitions of the data that have roughly equal size. Together, the partitions
 /// cover all data.
@@ -85,8 +93,8 @@ impl Repository {
     }
 
     /// Like [`Repository::snapshots`], but a complete snapshot that does not contain the number of
-    /// objects and bytes that it claims is reported as unreadable. If several snapshots share the
-    /// directory of a study or bucket, its metadata is read only once.
+    /// objects and bytes that it claims is reported as unreadable. If several snapshots share a
+    /// directory, it is read only once.
     ///
     /// # Errors
     /// Fails if the repository or its index cannot be read.
@@ -119,7 +127,7 @@ impl Repository {
         }
         for (number, claims) in claims {
             let indexed = self.root.part(number).open_indexed().ok();
-            let mut tree_totals = BTreeMap::new();
+            let tree_totals = TotalsCache::default();
             let mut part_totals = BTreeMap::new();
             let mut actual_totals = |root: &Snapshot, part: &Part| {
                 let list = root.node(&Table::ByPart.path(&part.shard())).ok()??.content;
@@ -127,7 +135,7 @@ impl Repository {
                     .entry((part.snapshot.clone(), part.collections, list))
                     .or_insert_with(|| {
                         let content = Snapshot::load(indexed.as_ref()?, part.snapshot_id()).ok()?;
-                        content.actual_totals(&part.scopes(root).ok()?, &mut tree_totals)
+                        content.actual_totals(&part.scopes(root).ok()?, &tree_totals)
                     })
             };
             for (root, part) in claims {
@@ -216,40 +224,58 @@ fn describe_finding(finding: &dyn std::error::Error) -> String {
     )
 }
 
+fn parent(dir: &str) -> &str {
+    dir.rsplit_once('/').map_or("", |(parent, _)| parent)
+}
+
+fn sum(items: impl IntoIterator<Item = Option<Totals>>) -> Option<Totals> {
+    items.into_iter().try_fold((0_u64, 0_u64), |sum, item| {
+        Some((sum.0.checked_add(item?.0)?, sum.1.checked_add(item?.1)?))
+    })
+}
+
 impl Snapshot {
-    /// Returns the actual number of versions and bytes, or `None` if a file is missing, unreadable
-    /// or of the wrong size, or if two studies or buckets have the same tree ID. `totals_cache`
-    /// stores the totals of directories that were already examined.
-    fn actual_totals(
-        &self,
-        scopes: &[ObjectScope],
-        totals_cache: &mut BTreeMap<TreeId, (u64, u64)>,
-    ) -> Option<(u64, u64)> {
-        let mut objects = 0_u64;
-        let mut size_bytes = 0_u64;
-        let mut seen = BTreeSet::new();
-        for scope in scopes {
-            let dir = metadata::scope_dir(scope);
-            let tree = self
-                .node(&dir)
-                .ok()??
-                .subtree
-                .filter(|tree| seen.insert(*tree))?;
-            let (collection_objects, collection_bytes) = match totals_cache.entry(tree) {
-                btree_map::Entry::Occupied(totals) => *totals.get(),
-                btree_map::Entry::Vacant(slot) => {
-                    let versions = metadata::read_collection(self, scope).ok()?.versions;
-                    let bytes = versions.iter().try_fold(0_u64, |sum, version| {
-                        let size = self.size(&format!("{dir}/{}", version.path)).ok()?;
-                        sum.checked_add(size.filter(|size| *size == version.size_bytes)?)
-                    });
-                    *slot.insert((versions.len() as u64, bytes?))
-                }
-            };
-            objects += collection_objects;
-            size_bytes = size_bytes.checked_add(collection_bytes)?;
-        }
-        Some((objects, size_bytes))
+    /// Returns the actual totals of `scopes`, which are in the order of their directories. Returns
+    /// `None` if a file is missing, unreadable or of the wrong size.
+    fn actual_totals(&self, scopes: &[ObjectScope], cache: &TotalsCache) -> Option<Totals> {
+        let dirs = Vec::from_iter(
+            scopes
+                .iter()
+                .map(|scope| (metadata::scope_dir(scope), scope)),
+        );
+        let siblings =
+            Vec::from_iter(dirs.chunk_by(|(left, _), (right, _)| parent(left) == parent(right)));
+        let cached = |dir: &str, members: &[(String, &ObjectScope)], count: &dyn Fn() -> _| {
+            let paths = String::from_iter(members.iter().flat_map(|(dir, _)| [dir, "\n"]));
+            let key = (self.node(dir).ok()??.subtree?, Digest::of(paths.as_bytes()));
+            let known = cache.lock().get(&key).copied();
+            known.unwrap_or_else(|| {
+                let totals = count();
+                cache.lock().insert(key, totals);
+                totals
+            })
+        };
+        // Few of the parent directories differ between consecutive snapshots.
+        sum(parallel::map(
+            &siblings,
+            self.read_concurrency(),
+            |members| {
+                cached(parent(&members[0].0), members, &|| {
+                    sum(members.iter().map(|member @ (dir, scope)| {
+                        let count = || self.collection_totals(dir, scope);
+                        cached(dir, std::slice::from_ref(member), &count)
+                    }))
+                })
+            },
+        ))
+    }
+
+    fn collection_totals(&self, dir: &str, scope: &ObjectScope) -> Option<Totals> {
+        let versions = metadata::read_collection(self, scope).ok()?.versions;
+        sum(versions.iter().map(|version| {
+            let size_bytes = self.size(&format!("{dir}/{}", version.path)).ok()??;
+            (size_bytes == version.size_bytes).then_some((1, size_bytes))
+        }))
     }
 
     fn verify(&self, data_subset: Option<DataSubset>, progress: &JobProgress) -> Result<(), Error> {
@@ -266,7 +292,7 @@ impl Snapshot {
             let Some(collection) = part.load_collection(scope, progress)? else {
                 return Ok(());
             };
-            Self::for_each_version(&collection, progress, |path, version| {
+            part.for_each_version(&collection, progress, |part, path, version| {
                 if part.size(path)? != Some(version.size_bytes) {
                     return Err(Error::Corrupt(format!(
                         "file is missing or has the wrong size: {path}"

@@ -205,6 +205,7 @@ impl Walk<'_> {
     ) -> Result<(), Error> {
         let mut json = Some(collection.to_json());
         let path = |name: &str| format!("{dir}/{name}");
+        let mut read_ahead = feed.read_ahead(dir, &collection.versions, self.cluster);
         for version in collection.versions {
             // The archiver needs sorted input, so the metadata file goes before the first path that
             // sorts after it.
@@ -214,7 +215,7 @@ impl Walk<'_> {
                 feed.add_bytes(&path(metadata_path), json)?;
             }
             let objects = u64::from(version.current);
-            feed.add_version(&path(&version.path), version, self.cluster)?;
+            feed.add_version(&path(&version.path), version, self.cluster, &mut read_ahead)?;
             self.report_done(objects);
         }
         json.map_or(Ok(()), |json| feed.add_bytes(&path(metadata_path), json))

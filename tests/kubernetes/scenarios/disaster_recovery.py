@@ -42,7 +42,7 @@ def disaster_recovery(env):
 
         # A recovery loses the images that arrive after the last backup, so the modality must stop before it.
         with env.traffic.paused():
-            env.run_block("backup-enable", {"443": port, "17 1 * * *": "* * * * *"})
+            env.run_block("backup-enable", {"443": port, "*/15 * * * *": "* * * * *"})
             wait_until("a scheduled backup has succeeded", lambda: has_scheduled_backup(env))
             replace_kubernetes_cluster(env)
             recover(env)

@@ -275,12 +275,14 @@ fn incremental_backups_are_restorable_with_restic_alone() -> Result<()> {
         fixture.json_rows("backup init")?;
         fixture.expect_failure("backup init", &["already"])?;
 
-        let first = fixture.last_row("backup run --expect-every 24h")?;
+        let first = fixture.last_row("backup run --expect-every 15m")?;
         assert_eq!(work_counters(&first), [collections, objects, 0]);
         let files_after_first_run = read_files(&fixture.dir.join("repository"))?;
         // Packing changes no version, so this backup and the following ones read none of them again.
         fixture.admin("storage pack run")?;
         let second = fixture.last_row("backup run")?;
+        let status = fixture.json_rows("backup status")?;
+        assert_eq!(status[0]["oldest_unsaved_change"], "none");
         assert_eq!(work_counters(&second), [0, 0, objects]);
         ensure!(second["added_bytes"].as_u64() < Some(200_000), "{second}");
         eprintln!("full backup: {first}\nunchanged: {second}");
@@ -540,6 +542,29 @@ fn crashed_or_incomplete_backup_is_never_reported_as_good() -> Result<()> {
             assert_eq!(fixture.json_rows("backup list")?.len(), 1);
         }
         assert_eq!(work_counters(&fixture.last_row("backup run")?), [1, 1, 1]);
+        // While a backup has not written its snapshots, its data looks unused.
+        let snapshot_files = || -> Result<Vec<PathBuf>> {
+            let mut files = list_files(&fixture.dir.join("repository"))?;
+            files.retain(|path| path.parent().is_some_and(|dir| dir.ends_with("snapshots")));
+            Ok(files)
+        };
+        let before = snapshot_files()?;
+        fixture.store_text("note", &format!("--study {saved_study} --name note"))?;
+        let concurrent = fixture.last_row("backup run")?;
+        let mut unwritten = snapshot_files()?;
+        unwritten.retain(|path| !before.contains(path));
+        for path in &unwritten {
+            fs::rename(path, path.with_extension("hidden"))?;
+        }
+        fixture.json_rows("backup forget --yes")?;
+        for path in &unwritten {
+            fs::rename(path.with_extension("hidden"), path)?;
+        }
+        fixture.json_rows("backup verify --read-data")?;
+        let id = concurrent["snapshot"].as_str().context("an id")?;
+        fixture.json_rows(&format!("backup forget --snapshot {id} --yes"))?;
+        fixture.gateway(&format!("object delete {saved_study}/@/note --yes"))?;
+        fs::remove_file(fixture.dir.join("sent/note"))?;
         let forget = format!(
             "backup forget --snapshot {} --yes",
             first["snapshot"].as_str().context("an id")?

@@ -87,7 +87,7 @@ def other_clusters_import_media_and_backups():
     Path("password").write_text("a password")
     cli("backup init", config="backup")
     cli("backup run", config="backup")
-    assert cli("backup recover --study 1.2 --yes", SECOND)[-1]["versions"] == COUNT
+    assert cli("backup recover --study 1.2 --partial --yes", SECOND)[-1]["versions"] == COUNT
     check_one_pack("1.2", SECOND)
 
 

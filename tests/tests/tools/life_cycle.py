@@ -163,6 +163,10 @@ class LifeCycle:
             self.remove(f"{command} {self.purged.uid}")
             self.assert_not_recoverable(self.purged, "lacks the correction")
 
+    def placement(self):
+        [record] = self.cli(f"object stat {first_key(self.merged)}")
+        return record["profile"], self.cluster.stripe_sites(self.merged)
+
     def recover_from_disaster(self):
         expected = self.answers()
         assert expected["patients"] == {self.reassigned.uid: "RIGHT", self.merged.uid: "SURVIVOR"}, expected["patients"]
@@ -171,15 +175,33 @@ class LifeCycle:
         self.cli(f"backup init {repository}")
         self.cli(f"backup run {repository} {BACKUP_CERTIFICATE}")
         [snapshot] = self.cli(f"backup list {repository}")
+        placement = self.placement()
         self.cluster.kill("gateway")
         self.cluster.destroy()
         self.cluster.create()
-        result = self.cli(f"backup recover {repository} --yes")[-1]
+        self.cluster.assert_fails(f"backup recover {repository} --study {self.merged.uid} --yes", "wrong patient")
+        result = self.cli(f"backup recover {repository} --rehearsal --yes")[-1]
         assert result["identity_changes_unknown_after"] == snapshot["time"], result
+        assert self.placement() == placement
+        self.cluster.assert_fails(f"backup run {repository} {BACKUP_CERTIFICATE}", "is a rehearsal")
         self.cluster.start_gateway()
         self.assert_answers(expected)
         self.cluster.assert_fails(f"study delete {self.merged.uid} --yes", "PV-LEGAL-HOLD")
         self.assert_not_recoverable(self.erased, "was erased")
+        if self.cluster.buckets == TWO_CLOUDS:
+            self.cluster.wait_until("the studies are cold", lambda: self.cluster.report("storage tier status").get("cold"))
+            self.recover_without_buckets(repository, expected)
+
+    def recover_without_buckets(self, repository, expected):
+        self.cluster.kill("gateway")
+        self.cluster.destroy()
+        self.cluster.buckets = TWO_CLOUDS[:1]
+        self.cluster.nodes.remove(TWO_CLOUDS[1])
+        self.cluster.create()
+        [plan] = [row["plan"] for row in self.cli(f"backup recover {repository} --yes") if "plan" in row]
+        assert (plan["missing_profiles"], plan["disabled_cold_tiers"]) == (["cloud-archive"], [TENANT]), plan
+        self.cluster.start_gateway()
+        self.assert_answers(expected)
 
 
 def main():

@@ -26,6 +26,16 @@ def kill_backup_after_checkpoint():
         process.kill()
 
 
+def group_trees():
+    """Returns the tree IDs of the groups in the latest snapshot."""
+    restic = ["restic", "--no-cache", "--repo", "repository/parts/000001"]
+    tree = json.loads(run(*restic, "snapshots", "--json", "latest", env=ENV))[0]["tree"]
+    for name in ["main", "buckets", "saved", "objects", None]:
+        children = {node["name"]: node.get("subtree") for node in json.loads(run(*restic, "cat", "blob", tree, env=ENV))["nodes"]}
+        tree = children.get(name)
+    return set(children.values())
+
+
 def bucket_backup():
     bucket = Bucket(s3_client(create_access_key("saved")), "saved").create()
     files = {f"2026/{index % 12}/{index:X}A": b"%d" % index for index in range(11_000 if FULL else 400)}
@@ -54,6 +64,14 @@ def bucket_backup():
     noncurrent = files.pop("2026/2/2A")
     [incremental] = backup("run")
     assert (incremental["listed_objects"], incremental["read_objects"]) == (4, 3), incremental
+    # New objects share the last group, so the metadata of the others is not written again.
+    new_files = {f"later/{index}": b"later" for index in range(30)}
+    for item in new_files.items():
+        bucket.put(*item)
+    files |= new_files
+    before = group_trees()
+    backup("run")
+    assert len(before - group_trees()) <= 1 < len(before), before
     run("restic", "--no-cache", "--repo", "repository/parts/000001", "check", env=ENV)
 
     # Objects are restored under their keys, unless those are not safe paths.

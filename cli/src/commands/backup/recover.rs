@@ -10,7 +10,10 @@ use std::{sync::Arc, time::Instant};
 
 use pacsvault_backup::{
     metadata::{self, RestoredDir, SnapshotFiles},
-    recover::{Copier, CopyTotals, CorruptFile, DisasterRecovery, RecoveryState, Selection},
+    recover::{
+        Copier, CopyTotals, CorruptFile, DisasterRecovery, RecoveryState, Selection, Space,
+        has_history_of,
+    },
 };
 use pacsvault_cli_args::backup::Recover;
 use pacsvault_client::Client;
@@ -53,6 +56,16 @@ pub async fn run(context: &Context, args: Recover) -> Result<(), Failure> {
         Some(plan_cluster_recovery(&client, snapshot.clone(), &args).await?)
     } else {
         scopes = resolve_selection(&client, &args.selection()).await?;
+        if !args.partial && !has_history_of(&client, &snapshot).await? {
+            let text = format!(
+                "cannot recover individual studies or buckets: this cluster may lack the merges, \
+                 rejections and legal holds of {name}, so it could show the wrong patient"
+            );
+            return Err(Failure::new(ErrorCode::RecoveryIncomplete, text).with_hint(
+                "if the cluster is empty, run the command without --study and --bucket; otherwise \
+                 pass --partial, and repeat those changes",
+            ));
+        }
         None
     };
     let copier = Copier {
@@ -84,6 +97,15 @@ pub async fn run(context: &Context, args: Recover) -> Result<(), Failure> {
         scope_count: scopes.len() as u64 + parts.map(|part| part.collections).sum::<u64>(),
         totals: &planned_totals,
     });
+    let is_too_large = |recovery: &DisasterRecovery| {
+        recovery.state == RecoveryState::NotStarted && !recovery.storage.fits()
+    };
+    if !args.partial && recovery.as_ref().is_some_and(is_too_large) {
+        let text = format!("cannot recover from {name}: it needs more space than this cluster has");
+        return Err(Failure::new(ErrorCode::RecoveryIncomplete, text).with_hint(
+            "add nodes, volumes or buckets, or pass --partial to start despite this estimate",
+        ));
+    }
     if !args.yes {
         print_unreadable(out, &planned_totals);
         return report_dry_run(out);
@@ -93,14 +115,9 @@ pub async fn run(context: &Context, args: Recover) -> Result<(), Failure> {
         let audit_bar = out
             .count_bar(recovery.audit_records)
             .with_finish(indicatif::ProgressFinish::AndClear);
-        for detail in recovery
+        recovery
             .begin(|count| audit_bar.set_position(count))
-            .await?
-        {
-            eprint_line(format!(
-                "note: using the default profile instead of profile {detail}"
-            ));
-        }
+            .await?;
     }
     bar.set_length(planned_totals.size_bytes);
     let copied_totals = copier
@@ -201,7 +218,7 @@ async fn plan_cluster_recovery(
         }
         None => client.credentials().ca_pem().to_owned(),
     };
-    let recovery = DisasterRecovery::plan(client, snapshot, &ca_pem)
+    let recovery = DisasterRecovery::plan(client, snapshot, &ca_pem, args.rehearsal)
         .await
         .map_err(|error| match Failure::from(error) {
             failure if failure.code == ErrorCode::AuditVerificationFailed => failure.with_hint(
@@ -279,6 +296,18 @@ impl Report for RecoveryPlan<'_> {
             plan["changed_patients"] = recovery.identity.totals.patients.into();
             plan["patient_holds"] = recovery.identity.totals.holds.into();
             plan["rejections"] = recovery.identity.totals.rejections.into();
+            let storage = &recovery.storage;
+            let space_json = |space: Space| json!({"needed_bytes": space.needed_bytes, "capacity_bytes": space.capacity_bytes});
+            plan["disks"] = space_json(storage.disks);
+            plan["buckets"] = space_json(storage.buckets);
+            plan["missing_profiles"] = storage
+                .missing_profiles
+                .keys()
+                .map(ToString::to_string)
+                .collect();
+            plan["disabled_cold_tiers"] = recovery.disabled_cold_tiers.clone().into();
+            plan["has_original_keys"] = recovery.identity.has_original_keys.into();
+            plan["rehearsal"] = recovery.is_rehearsal.into();
             plan["blocked_nodes"] = recovery.former_nodes.clone().into();
         } else {
             plan["replaced"] = self.totals.replaced.into();
@@ -339,6 +368,19 @@ impl Report for RecoveryPlan<'_> {
                     count_text(recovery.config.peers.len(), "peer")
                 ),
             ]);
+            lines.extend(storage_lines(recovery));
+            if !recovery.identity.has_original_keys {
+                lines.push(
+                    "  WARNING:    without the original keys, merges, demographic updates, holds on \
+                     patients, enrollments, object tags and audited reasons are lost"
+                        .to_owned(),
+                );
+            }
+            if recovery.is_rehearsal {
+                lines.push(
+                    "  rehearsal:  this cluster can never back up to this repository".to_owned(),
+                );
+            }
             if !recovery.former_nodes.is_empty() {
                 lines.push(format!(
                     "  blocked:    {} (old nodes that are not in this cluster)",
@@ -353,6 +395,31 @@ impl Report for RecoveryPlan<'_> {
         }
         lines.join("\n")
     }
+}
+
+fn storage_lines(recovery: &DisasterRecovery) -> Vec<String> {
+    let storage = &recovery.storage;
+    let mut lines = Vec::new();
+    for (label, space) in [("disks:  ", storage.disks), ("buckets:", storage.buckets)] {
+        if space != Space::default() {
+            lines.push(format!(
+                "  {label}    about {} of {}, including parity",
+                size_text(space.needed_bytes),
+                size_text(space.capacity_bytes)
+            ));
+        }
+    }
+    for (name, reason) in &storage.missing_profiles {
+        lines.push(format!(
+            "  WARNING:    the default profile replaces profile {name}: {reason}"
+        ));
+    }
+    for tenant in &recovery.disabled_cold_tiers {
+        lines.push(format!(
+            "  WARNING:    the cold tier rules of tenant {tenant} are removed, because their profile is missing"
+        ));
+    }
+    lines
 }
 
 /// The data that a recovery has stored.

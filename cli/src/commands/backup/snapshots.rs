@@ -18,7 +18,7 @@ use pacsvault_backup::{
 use pacsvault_cli_args::backup::{Forget, Repo, Restore, Verify};
 use pacsvault_model::{
     catalog::reports::JobKind,
-    ids::{Collection, Date, DisplayDuration, ObjectScope, Tenant},
+    ids::{Collection, Date, DisplayDuration, ObjectScope, Tenant, WallMillis},
 };
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_runtime::wall_now;
@@ -34,7 +34,9 @@ use crate::{
     },
 };
 
-const COLUMNS: [&str; 7] = ["id", "time", "state", "tenants", "studies", "size", "added"];
+const COLUMNS: [&str; 8] = [
+    "id", "time", "state", "origin", "tenants", "studies", "size", "added",
+];
 
 fn snapshot_row(entry: &SnapshotEntry, state: SnapshotState) -> Value {
     let metadata = entry.info.as_ref();
@@ -45,6 +47,10 @@ fn snapshot_row(entry: &SnapshotEntry, state: SnapshotState) -> Value {
         "time": Date(entry.time).to_string(),
         "stored_at": Date(entry.stored_at).to_string(),
         "cluster": metadata.map(|metadata| &metadata.cluster),
+        "origin": metadata.map(|metadata| match metadata.incarnation.since_millis {
+            0 => "original".to_owned(),
+            millis => format!("recovered {}", Date(WallMillis(millis))),
+        }),
         "tenants": metadata.map(|metadata| &metadata.tenants),
         "studies": metadata.map(|metadata| metadata.studies),
         "objects": metadata.map(|metadata| metadata.objects),

@@ -22,6 +22,7 @@ pub async fn run(context: &Context, command: Reports) -> Result<(), Failure> {
             "name",
             "state",
             "last_success",
+            "oldest_unsaved_change",
             "due",
             "reported_by",
             "detail",

@@ -21,6 +21,8 @@ pub enum RecoveryStep {
         root: Digest,
         /// The subjects to block from now on.
         blocked: Vec<String>,
+        /// Whether the original cluster is still in use.
+        is_rehearsal: bool,
     },
     /// Appends lines of the original audit log, each with its encrypted reason.
     Log(Vec<(String, Bytes)>),
@@ -50,6 +52,8 @@ pub enum RecoveryStep {
     Bucket(ObjectScope, v1::BucketRecord),
     /// Restores merges, demographic updates, holds on patients, rejections and accepted conflicts.
     Identity(Tenant, Vec<IdentityRecord>),
+    /// Restores the tier and the pinned profile of a study.
+    Placement(ObjectScope, v1::StudyPlacement),
     /// Ends the recovery and reopens the cluster with the given policy.
     End(Policy),
 }
@@ -68,6 +72,7 @@ impl RecoveryStep {
             | Self::Report(..)
             | Self::Bucket(..)
             | Self::Identity(..)
+            | Self::Placement(..)
             | Self::End(_) => 1,
         }
     }

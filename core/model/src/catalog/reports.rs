@@ -134,6 +134,16 @@ impl JobState {
     }
 }
 
+/// Returns the age of the oldest change that the latest successful backup lacks, which is 0 if there
+/// is none. Returns `None` for other jobs, and if no backup has succeeded.
+pub fn unsaved_change_age_ms(record: &v1::JobReportRecord, now: WallMillis) -> Option<u64> {
+    let is_backup = record.last.as_ref()?.kind == JobKind::Backup.as_str();
+    (is_backup && record.good_millis > 0).then(|| match record.unsaved_since_millis {
+        0 => 0,
+        since_millis => now.0.saturating_sub(since_millis),
+    })
+}
+
 /// Returns whether a trash has reached 80% of its size limit.
 pub fn is_trash_nearly_full(trash: &v1::TrashStatus) -> bool {
     trash.max_bytes > 0 && trash.bytes >= trash.max_bytes - trash.max_bytes / 5

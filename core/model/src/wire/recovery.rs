@@ -22,10 +22,12 @@ impl From<RecoveryStep> for v1::Recover {
                 records,
                 root,
                 blocked,
+                is_rehearsal,
             } => Kind::Begin(recover::Begin {
                 records,
                 root: copy_bytes(&root.0),
                 blocked,
+                is_rehearsal,
             }),
             RecoveryStep::Log(lines) => {
                 let line_message = |(line, encrypted_reason)| recover::Line {
@@ -74,6 +76,10 @@ impl From<RecoveryStep> for v1::Recover {
                 tenant: tenant.to_string(),
                 records: records.into_iter().map(Into::into).collect(),
             }),
+            RecoveryStep::Placement(scope, placement) => Kind::Placement(recover::Placement {
+                scope: scope.to_string(),
+                placement: Some(placement),
+            }),
             RecoveryStep::End(policy) => Kind::End(policy.message().clone()),
         };
         Self { step: Some(step) }
@@ -88,6 +94,7 @@ impl TryFrom<v1::Recover> for RecoveryStep {
                 records: body.records,
                 root: Digest(parse_fixed("root", &body.root)?),
                 blocked: body.blocked,
+                is_rehearsal: body.is_rehearsal,
             },
             Kind::Log(body) => Self::Log(
                 body.lines
@@ -143,6 +150,10 @@ impl TryFrom<v1::Recover> for RecoveryStep {
             Kind::Identity(body) => Self::Identity(
                 parse_text("tenant", &body.tenant)?,
                 parse_all("records", body.records)?,
+            ),
+            Kind::Placement(body) => Self::Placement(
+                parse_text("scope", &body.scope)?,
+                required("placement", body.placement)?,
             ),
             Kind::End(policy) => Self::End(parse("end", Some(policy))?),
         })

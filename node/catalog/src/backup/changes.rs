@@ -1,5 +1,5 @@
-//! The change feed of a tenant, from which a backup learns about its studies, buckets, retention dates
-//! and identity records. Reading the feed from its start returns all of them.
+//! The change feed of a tenant, from which a backup learns about its studies, buckets, retention dates,
+//! placements and identity records. Reading the feed from its start returns all of them.
 //!
 //! # Invariants
 //!
@@ -23,37 +23,62 @@ use pacsvault_model::{
 use prost::Message;
 
 use crate::{
+    backup::reports,
     identity::export,
     keys,
     object_changes::{self, Position},
     overlay::Overlay,
     retention,
     tables::{Table, parse_scope, read_message},
+    tiering,
 };
 
 /// The first byte of the name of a study or bucket in the feed. Other names are IDs of identity sets.
 const COLLECTION_MARKER: u8 = 0;
 /// The size after which a page ends.
 const PAGE_BYTES: usize = 512 << 10;
+/// The tables whose changes a backup saves, although they are in no feed.
+const SETTINGS_TABLES: [Table; 5] = [
+    Table::Policy,
+    Table::Config,
+    Table::Host,
+    Table::Hold,
+    Table::Bucket,
+];
 
 /// Adds the changes of the current log entry to the feeds of their tenants.
 pub(crate) fn record_entry(overlay: &mut Overlay<'_>, at: Position) -> Result<(), Error> {
-    let collections = keys::all_collections().0;
+    let prefixes = [keys::all_collections().0, keys::study_profiles().0];
     let feed_and_name = |row: &Vec<u8>| {
         let (table, key) = match row.as_slice() {
             [keys::TABLES, table, key @ ..] => (Some(*table), key),
-            other => (None, other.strip_prefix(collections.as_slice())?),
+            other => (
+                None,
+                prefixes
+                    .iter()
+                    .find_map(|prefix| other.strip_prefix(prefix.as_slice()))?,
+            ),
         };
         let mut fields = key.splitn(2, |byte| *byte == 0);
         let tenant = fields.next()?;
         let rest = fields.next()?;
-        let name = match table.filter(|table| *table != Table::Retention as u8) {
+        let name = match table
+            .filter(|table| ![Table::Retention as u8, Table::Tier as u8].contains(table))
+        {
             Some(table) => export::set_id(table, rest)?,
             None => [&[COLLECTION_MARKER], rest].concat(),
         };
         Some((feed_of(tenant), name))
     };
     let changes = BTreeSet::from_iter(overlay.journaled_rows().iter().filter_map(feed_and_name));
+    let is_setting = |row: &Vec<u8>| {
+        SETTINGS_TABLES
+            .iter()
+            .any(|table| row.starts_with(&[keys::TABLES, *table as u8]))
+    };
+    if !changes.is_empty() || overlay.journaled_rows().iter().any(is_setting) {
+        reports::on_change(overlay, at.time)?;
+    }
     for (feed, name) in changes {
         object_changes::append(overlay, &feed, &name, at)?;
     }
@@ -118,5 +143,6 @@ fn describe(view: &dyn View, scope: &ObjectScope) -> Result<ChangedCollection, E
         size_bytes: totals.size_bytes,
         changed_index: totals.changed_index,
         dates: retention::retention(view, scope)?.dates,
+        placement: Some(tiering::export(view, scope)?),
     })
 }

@@ -39,6 +39,7 @@ use crate::{
     retention,
     state::{recovery, update_state},
     tables::{Table, scan_prefix},
+    tiering,
     txn::Txn,
     versions::{Versions, open_pack_table::OpenPackTable},
 };
@@ -88,6 +89,7 @@ pub(crate) fn apply(
                 records,
                 root,
                 blocked,
+                is_rehearsal,
             },
             None,
         ) => {
@@ -97,6 +99,7 @@ pub(crate) fn apply(
                 &v1::RecoveryRecord {
                     records: *records,
                     root: copy_bytes(&root.0),
+                    is_rehearsal: *is_rehearsal,
                     ..Default::default()
                 },
             );
@@ -189,6 +192,9 @@ pub(crate) fn apply(
             let detail = format!("{} patient identity records", records.len());
             let scope = ObjectScope::for_tenant(tenant);
             Some(AuditEvent::new(AUDIT_ACTION, Some(scope), detail))
+        }
+        (RecoveryStep::Placement(study, placement), Some(_)) => {
+            tiering::import(txn, study, placement).map(|()| None)?
         }
         (RecoveryStep::End(policy), Some(state)) => {
             if state.inherited < state.records {
@@ -403,6 +409,10 @@ fn backdate(
     let mut count = 0;
     for recovered in versions {
         count += u64::from(backdate_version(txn.overlay, derived, recovered)?);
+    }
+    // The order of arrival determines whom a patient ID stands for.
+    if let Some(scope) = scope.as_ref().filter(|_| count > 0) {
+        retention::on_version_added(txn.overlay, txn.context, scope)?;
     }
     Ok((count > 0).then(|| {
         AuditEvent::new(

@@ -24,7 +24,7 @@ use pacsvault_model::{
     layout::Layout,
     origin::Principal,
     policy::{BACKUP, Policy, subject_kind},
-    wire::{encode_framed, v1},
+    wire::{decode_framed, encode_framed, parse_fixed, v1},
 };
 
 use crate::{
@@ -247,6 +247,27 @@ pub(crate) fn import(
     Ok(is_new)
 }
 
+/// Records a change that no backup has saved yet.
+pub(crate) fn on_change(overlay: &mut Overlay<'_>, now: WallMillis) -> Result<(), Error> {
+    overlay.put(Table::LastChange.key(&[]), now.0.to_be_bytes().to_vec());
+    for (key, value) in scan_prefix(overlay, report_key(JobKind::Backup, ""), usize::MAX)? {
+        let mut record: v1::JobReportRecord = decode_framed("job report", &value)?;
+        if record.good_millis > 0 && record.unsaved_since_millis == 0 {
+            record.unsaved_since_millis = now.0;
+            overlay.put(key, encode_framed(&record));
+        }
+    }
+    Ok(())
+}
+
+/// Returns [`v1::JobReportRecord::unsaved_since_millis`] after a backup that began at `started_millis`.
+fn unsaved_since(view: &dyn View, started_millis: u64) -> Result<u64, Error> {
+    let last_change = view.get(&Table::LastChange.key(&[]))?;
+    let last_change = last_change.map_or(Ok([0; 8]), |bytes| parse_fixed("time", &bytes))?;
+    let has_changed = u64::from_be_bytes(last_change) >= started_millis;
+    Ok(if has_changed { started_millis } else { 0 })
+}
+
 /// Stores a job report, or removes the record of a name that an operator retires.
 pub(crate) fn apply(txn: &mut Txn<'_, '_>, report: &Report) -> Result<(), CommandError> {
     let v1::JobReport {
@@ -299,6 +320,10 @@ pub(crate) fn apply(txn: &mut Txn<'_, '_>, report: &Report) -> Result<(), Comman
         if *ok {
             record.due_millis = next_due(report, &record, txn.context);
             record.good_millis = now.0;
+            if report.kind() == JobKind::Backup {
+                let started_millis = now.0.saturating_sub(*took_ms).max(1);
+                record.unsaved_since_millis = unsaved_since(txn.overlay, started_millis)?;
+            }
         }
         record.last = Some(report.message().clone());
         record.at_millis = now.0;

@@ -575,6 +575,7 @@ fn attacks() -> Vec<(&'static str, Vec<Command>)> {
         records: 0,
         root: Digest::of(b""),
         blocked: Vec::new(),
+        is_rehearsal: false,
     };
     let recovery = [
         begin,

@@ -457,6 +457,7 @@ fn recovery_starts_a_new_feed() {
         records: 0,
         root: audit::tree(&lost.replica.state, 0).unwrap().root(),
         blocked: Vec::new(),
+        is_rehearsal: false,
     }));
     from_backup.store("", KEYS[0]);
     from_backup.apply(GovernanceCommand::Recover(RecoveryStep::End(

@@ -1168,7 +1168,7 @@ fn audit_log_of_study_lifecycle_survives_erasure() {
     // Replicas of different builds must write the same bytes for these commands.
     assert_eq!(
         replica.machine.digest().to_string(),
-        "80c032e607b894cc8c66097b3f6d64e4ae0fd0e13a9911681c8b2c0d9a5484b1"
+        "9901f4e67c2633ba4a7edf957f5568042d345049f00051dfeeece94ee7552db0"
     );
 }
 

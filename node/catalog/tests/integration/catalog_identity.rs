@@ -618,6 +618,8 @@ fn merge_queues_the_studies_whose_conflicts_refer_to_the_patient() {
     catalog.add_study(1, 1);
     catalog.store(2);
     catalog.assess(2, 2, vec![finding(7, "1.1")]);
+    assert_eq!(catalog.due_studies(), [scope(1)]);
+    catalog.assess(1, 1, Vec::new());
     assert!(catalog.due_studies().is_empty());
     catalog.merge(1, 2);
     assert_eq!(catalog.due_studies(), [scope(1), scope(2)]);
@@ -645,6 +647,7 @@ fn recovery_restores_the_identity_records_before_or_after_the_studies() {
             records,
             root: audit::tree(&old.replica.state, records).unwrap().root(),
             blocked: Vec::new(),
+            is_rehearsal: false,
         });
         let recover_study = |catalog: &mut Catalog| {
             let operator = Origin {

@@ -371,6 +371,7 @@ fn begin_recovery() -> Command {
         records: 0,
         root: audit::tree(&Replica::new().state, 0).unwrap().root(),
         blocked: Vec::new(),
+        is_rehearsal: false,
     };
     GovernanceCommand::Recover(begin).into()
 }

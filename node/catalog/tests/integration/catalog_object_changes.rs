@@ -25,7 +25,7 @@ fn every_kind_of_change_is_listed_without_reading_other_objects() {
     for number in 0..50 {
         expect_success(&mut replica, put(&number.to_string(), number));
     }
-    let mut cursor = object_changes::list(&replica.state, &bucket(), &[])
+    let mut cursor = object_changes::list(&replica.state, &bucket(), None)
         .unwrap()
         .cursor;
     for command in [
@@ -38,12 +38,13 @@ fn every_kind_of_change_is_listed_without_reading_other_objects() {
     ] {
         expect_success(&mut replica, command);
         let view = CountingView::new(&replica.state);
-        let page = object_changes::list(&view, &bucket(), &cursor).unwrap();
+        let page = object_changes::list(&view, &bucket(), Some(&cursor)).unwrap();
         assert_eq!(page.names, ["a"]);
+        assert_eq!(page.numbers, [50]);
         assert!(view.rows_read() <= 3);
         cursor = page.cursor;
     }
-    let page = object_changes::list(&replica.state, &bucket(), &cursor).unwrap();
+    let page = object_changes::list(&replica.state, &bucket(), Some(&cursor)).unwrap();
     assert!(page.names.is_empty() && !page.needs_full_listing);
 }
 
@@ -52,10 +53,10 @@ fn cursor_of_a_lost_change_requires_a_full_listing() {
     let [mut lost, mut survivor] = [(); 2].map(|()| with_bucket(Kind::Create(false)));
     expect_success(&mut lost, put("a", 1));
     expect_success(&mut survivor, put("a", 1));
-    let shared = object_changes::list(&lost.state, &bucket(), &[]).unwrap();
+    let shared = object_changes::list(&lost.state, &bucket(), None).unwrap();
     assert!(shared.needs_full_listing);
     expect_success(&mut lost, put("b", 2));
-    let ahead = object_changes::list(&lost.state, &bucket(), &[]).unwrap();
+    let ahead = object_changes::list(&lost.state, &bucket(), None).unwrap();
 
     let mut recovered = Overlay::new(&survivor.state);
     let index = LogIndex(survivor.index + 1);
@@ -64,8 +65,8 @@ fn cursor_of_a_lost_change_requires_a_full_listing() {
         .machine
         .apply(&mut recovered, index, Term(4), &write)
         .unwrap();
-    let page = object_changes::list(&recovered, &bucket(), &ahead.cursor).unwrap();
+    let page = object_changes::list(&recovered, &bucket(), Some(&ahead.cursor)).unwrap();
     assert!(page.needs_full_listing);
-    let page = object_changes::list(&recovered, &bucket(), &shared.cursor).unwrap();
+    let page = object_changes::list(&recovered, &bucket(), Some(&shared.cursor)).unwrap();
     assert_eq!(page.names, ["c"]);
 }

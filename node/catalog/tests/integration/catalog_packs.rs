@@ -955,7 +955,7 @@ fn state_digest_after_packing_is_stable() {
     pass_write_window(&mut replica);
     assert_eq!(
         replica.machine.digest().to_string(),
-        "bdef2fbce129182460aaf6fa3f2b9403e64da3eeb4c193f1cacdbd8acd75916e"
+        "17af1a1b43fdbc59601a20ed823eecf8fbce9d6f0b1b297e0410e836995a576e"
     );
 }
 

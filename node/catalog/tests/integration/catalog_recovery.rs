@@ -68,6 +68,7 @@ fn begin_step(old: &Replica) -> RecoveryStep {
         records,
         root: audit::tree(&old.state, records).unwrap().root(),
         blocked: Vec::new(),
+        is_rehearsal: false,
     }
 }
 

@@ -4,7 +4,7 @@
 use pacsvault_catalog::backup::reports::{self, REPORTS_PER_HOUR_MAX};
 use pacsvault_model::{
     catalog::{
-        Outcome, Rejection,
+        Command, Outcome, Rejection,
         command::GovernanceCommand,
         reports::{JobKind, JobState, Report},
     },
@@ -13,7 +13,7 @@ use pacsvault_model::{
     wire::{Proposal, v1},
 };
 
-use crate::catalog_support::{Replica, START, origin};
+use crate::catalog_support::{Replica, START, commit_record, origin, write_id_at};
 
 const DAY_MILLIS: u64 = 86_400_000;
 const BACKUP_JOB: &str = "backup/main";
@@ -59,6 +59,47 @@ fn backup_status(replica: &Replica, day: u64) -> (u64, u64, JobState) {
         (record.due_millis - START) / DAY_MILLIS,
         state,
     )
+}
+
+#[test]
+fn oldest_unsaved_change_is_kept_until_a_backup_succeeds() {
+    let mut replica = Replica::with_cluster();
+    let unsaved_day = |replica: &Replica| {
+        let records = reports::records(&replica.state, &[JobKind::Backup]).unwrap();
+        let since_start = records[0].unsaved_since_millis.checked_sub(START);
+        since_start.map(|millis| millis / DAY_MILLIS)
+    };
+    let back_up = |replica: &mut Replica, day, ok, days_taken| {
+        let report = v1::JobReport {
+            ok,
+            took_ms: days_taken * DAY_MILLIS,
+            ..success_report("main", 0)
+        };
+        submit_report(replica, BACKUP_JOB, day, report);
+    };
+    let store = |replica: &mut Replica, day: u64| {
+        let time = START + day * DAY_MILLIS;
+        let commit = commit_record("main/1.2/1.3/1.4", &day.to_string(), write_id_at(time, day));
+        replica.apply_one(time, Command::Commit(Box::new(commit)));
+    };
+    back_up(&mut replica, 1, true, 0);
+    assert_eq!(unsaved_day(&replica), None);
+    store(&mut replica, 2);
+    store(&mut replica, 3);
+    back_up(&mut replica, 4, false, 0);
+    assert_eq!(unsaved_day(&replica), Some(2));
+    store(&mut replica, 6);
+    back_up(&mut replica, 7, true, 2);
+    assert_eq!(unsaved_day(&replica), Some(5), "a change during the backup");
+    back_up(&mut replica, 9, true, 1);
+    assert_eq!(unsaved_day(&replica), None);
+    let hold = GovernanceCommand::Hold(
+        "main/1.2".parse().unwrap(),
+        "case".into(),
+        [].as_slice().into(),
+    );
+    replica.apply_one(START + 10 * DAY_MILLIS, hold.into());
+    assert_eq!(unsaved_day(&replica), Some(10));
 }
 
 #[test]

@@ -549,6 +549,7 @@ fn disaster_recovery_ignores_an_undone_erasure() {
             records,
             root,
             blocked: Vec::new(),
+            is_rehearsal: false,
         },
         RecoveryStep::Log(lines),
     ];

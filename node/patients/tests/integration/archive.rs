@@ -15,7 +15,9 @@ use pacsvault_model::{
         identity::{IdentityChange, IdentityCommand, InstanceRejection},
     },
     documents::{CORRECTION, correction_key},
-    ids::{ClusterId, Digest, LogIndex, ObjectKey, Tenant, Uid, VersionNumber, WallMillis},
+    ids::{
+        ClusterId, Digest, LogIndex, ObjectKey, ObjectScope, Tenant, Uid, VersionNumber, WallMillis,
+    },
     policy::Policy,
     wire::v1::{self, RejectionReason, change_patient_request::Change},
 };
@@ -115,10 +117,17 @@ impl Archive {
 
     /// Assesses the due studies, and those that the results make due.
     fn assess(&mut self) {
+        self.assess_among(|_| true);
+    }
+
+    /// Like [`Self::assess`], but leaves the other studies in the queue.
+    pub fn assess_among(&mut self, is_selected: impl Fn(&Uid) -> bool) {
         let due = |replica: &Replica| {
-            retention::DueQueue::Changes
+            let mut studies = retention::DueQueue::Changes
                 .read(&replica.state, None, None, 99)
-                .unwrap()
+                .unwrap();
+            studies.retain(|(scope, _)| is_selected(scope.study().unwrap()));
+            studies
         };
         for _round in 0..6 {
             let evaluated_at = LogIndex(self.replica.index);
@@ -327,6 +336,12 @@ impl Archive {
             .iter()
             .map(Uid::to_string)
             .collect()
+    }
+
+    /// Returns the conflicts about which a reader of the study is warned.
+    pub fn warnings(&self, study: u8) -> Vec<v1::ConflictKind> {
+        let scope = ObjectScope::for_study(&self.tenant, study_uid(study));
+        Vec::from_iter(conflicts::open_kinds(&self.replica.state, &scope).unwrap())
     }
 
     pub fn conflict_kinds(&self) -> Vec<v1::ConflictKind> {

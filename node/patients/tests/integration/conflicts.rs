@@ -3,7 +3,7 @@
 use pacsvault_model::wire::v1::{ConflictKind, RejectionReason};
 use pacsvault_patients::describe;
 
-use crate::archive::{ANN, Archive, BOB, TRAUMA, patient_attributes};
+use crate::archive::{ANN, Archive, BOB, TRAUMA, patient_attributes, study_uid};
 
 const BOB_AS_ANN: &str = "A|Baker^Bob|19800202";
 
@@ -154,4 +154,42 @@ fn misfiled_study_does_not_make_the_others_disputed() {
         [1, 2, 3].map(|study| archive.disputed(study).len()),
         [0, 1, 0]
     );
+}
+
+/// A disaster recovery stores the studies in any order.
+#[test]
+fn warnings_do_not_depend_on_the_order_of_assessments() {
+    use ConflictKind::{Demographics, OtherId};
+    let ann_elsewhere = "A@SOUTH|Archer^Ann|19700101";
+    let cases: [([&str; 3], [&[ConflictKind]; 3]); 4] = [
+        ([ANN, BOB_AS_ANN, ANN], [&[], &[Demographics], &[]]),
+        (
+            [ANN, BOB_AS_ANN, BOB_AS_ANN],
+            [&[], &[Demographics], &[Demographics]],
+        ),
+        ([BOB_AS_ANN, ANN, BOB], [&[], &[Demographics], &[]]),
+        ([ANN, ann_elsewhere, BOB], [&[OtherId], &[OtherId], &[]]),
+    ];
+    for (patients, expected) in cases {
+        for order in [
+            [1, 2, 3],
+            [1, 3, 2],
+            [2, 1, 3],
+            [2, 3, 1],
+            [3, 1, 2],
+            [3, 2, 1],
+        ] {
+            let mut archive = Archive::new();
+            for (study, patient) in (1..).zip(patients) {
+                archive.store_unassessed(study, study, &patient_attributes(patient));
+            }
+            for count in 1..=order.len() {
+                archive.assess_among(|uid| {
+                    order[..count].iter().any(|study| study_uid(*study) == *uid)
+                });
+            }
+            let warnings = [1, 2, 3].map(|study| archive.warnings(study));
+            assert_eq!(warnings, expected, "{patients:?} in the order {order:?}");
+        }
+    }
 }

@@ -69,6 +69,11 @@ pub struct Cluster {
     pub format: u32,
     /// The cluster ID.
     pub cluster: String,
+    pub incarnation: CatalogIncarnation,
+    /// The number of records in the audit log.
+    pub audit_records: u64,
+    /// The size of the packs without parity, divided by the size of their content.
+    pub compressed_fraction: f64,
     /// The tenants that have stored data or created a bucket.
     pub tenants: Vec<String>,
     /// The names of all current and former nodes.
@@ -79,6 +84,28 @@ pub struct Cluster {
     pub profiles: Vec<Profile>,
     /// The buckets of `tenants`, including empty ones.
     pub buckets: Vec<Bucket>,
+}
+
+/// Distinguishes the catalogs of clusters that have the same keys, and therefore the same cluster ID.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CatalogIncarnation {
+    /// The incarnation of the first node that joined.
+    pub first_node: String,
+    /// The time at which the catalog was recovered or rebuilt, or 0 if it never was.
+    pub since_millis: u64,
+}
+
+/// The tier and the pinned profile of a study.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Placement {
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub pinned_profile: String,
+    /// The profile of a study that is in the cold tier.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub cold_profile: String,
+    /// The time of the last use, or 0 if only the audit log has it.
+    pub used_millis: u64,
 }
 
 /// A storage profile: an erasure code, a durability target and a minimum durability.
@@ -135,6 +162,43 @@ impl From<v1::RetentionDate> for RetentionDate {
             rule: date.rule,
             until: to_timestamp(date.until_millis),
             if_latest: date.if_latest,
+        }
+    }
+}
+
+impl CatalogIncarnation {
+    pub(crate) fn of(layout: &layout::Layout, overview: &v1::GetOverviewResponse) -> Self {
+        let first_node = layout.nodes.values().next();
+        Self {
+            first_node: first_node.map_or_else(String::new, |node| node.incarnation.to_string()),
+            since_millis: overview.history_millis,
+        }
+    }
+}
+
+impl Placement {
+    /// Returns the profile that replaces the one with which the study was first stored.
+    pub(crate) fn profile(&self) -> Option<&String> {
+        [&self.pinned_profile, &self.cold_profile]
+            .into_iter()
+            .find(|name| !name.is_empty())
+    }
+
+    /// Returns `None` for the default placement.
+    pub(crate) fn from_record(record: v1::StudyPlacement) -> Option<Self> {
+        let placement = Self {
+            pinned_profile: record.pinned_profile,
+            cold_profile: record.cold_profile,
+            used_millis: record.used_millis,
+        };
+        (placement != Self::default()).then_some(placement)
+    }
+
+    pub(crate) fn into_record(self) -> v1::StudyPlacement {
+        v1::StudyPlacement {
+            pinned_profile: self.pinned_profile,
+            cold_profile: self.cold_profile,
+            used_millis: self.used_millis,
         }
     }
 }
@@ -220,10 +284,11 @@ pub(crate) async fn export_catalog<E: From<RequestError>>(
         content: Some(content),
     };
     emit(new_file("catalog/README.txt", README.into()))?;
-    let reasons = export_audit_log(client, saved_segments, &mut emit).await?;
+    let (audit_records, reasons) = export_audit_log(client, saved_segments, &mut emit).await?;
     emit(new_file(CA_FILE, client.credentials().ca_pem().into()))?;
     let layout = client.coordinator().linearizable_layout().await?;
     let (overview, mentioned_tenants) = fetch_overview(client).await?;
+    let incarnation = CatalogIncarnation::of(&layout, &overview);
     let policy = overview.policy.unwrap_or_default();
     let holds = fetch_holds(client, &mentioned_tenants).await?;
     let mut buckets = Vec::new();
@@ -236,6 +301,9 @@ pub(crate) async fn export_catalog<E: From<RequestError>>(
         buckets,
         format: FORMAT_VERSION,
         cluster: layout.cluster.to_string(),
+        incarnation,
+        audit_records,
+        compressed_fraction: overview.compressed_fraction,
         tenants: overview.tenants,
         nodes: layout
             .nodes
@@ -258,7 +326,7 @@ pub(crate) async fn export_catalog<E: From<RequestError>>(
 }
 
 /// Returns the overview with the full policy, and all tenants that it mentions.
-async fn fetch_overview(
+pub(crate) async fn fetch_overview(
     client: &Client,
 ) -> Result<(v1::GetOverviewResponse, BTreeSet<Tenant>), RequestError> {
     let own_tenant = client.config().tenant.clone();
@@ -278,15 +346,6 @@ async fn fetch_overview(
         .chain([own_tenant])
         .collect();
     Ok((overview, tenants))
-}
-
-/// Returns the tenants that have stored no data. They can already have holds, merges and rejections.
-pub(crate) async fn empty_tenants(client: &Client) -> Result<Vec<Tenant>, RequestError> {
-    let (overview, tenants) = fetch_overview(client).await?;
-    Ok(tenants
-        .into_iter()
-        .filter(|tenant| !overview.tenants.contains(&tenant.to_string()))
-        .collect())
 }
 
 /// Returns the legal holds on tenants, studies and buckets. The identity records contain those on
@@ -327,13 +386,13 @@ async fn fetch_holds(
     Ok(legal_holds)
 }
 
-/// Emits the audit log segments and the checkpoint. Returns the files of [`REASONS_DIR`] instead of
-/// emitting them, because other files precede them in depth-first order.
+/// Emits the audit log segments and the checkpoint. Returns the number of records, and the files of
+/// [`REASONS_DIR`], which other files precede in depth-first order.
 async fn export_audit_log<E: From<RequestError>>(
     client: &Client,
     saved_segments: &[&str],
     emit: &mut impl FnMut(CatalogFile) -> Result<(), E>,
-) -> Result<Vec<CatalogFile>, E> {
+) -> Result<(u64, Vec<CatalogFile>), E> {
     let checkpoint_response = client
         .call(v1::ReadAuditLogRequest {
             first: u64::MAX,
@@ -415,7 +474,7 @@ async fn export_audit_log<E: From<RequestError>>(
         path: CHECKPOINT_FILE.to_owned(),
         content: Some(format!("{}\n", checkpoint_response.checkpoint).into()),
     })?;
-    Ok(reasons)
+    Ok((checkpoint_response.size, reasons))
 }
 
 /// Returns the leading full segments of `saved` that belong to the cluster's log, which has `size`

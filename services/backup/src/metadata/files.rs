@@ -32,6 +32,14 @@ pub trait SnapshotFiles: Send + Sync {
     /// Returns [`io::ErrorKind::NotFound`] if the file does not exist.
     fn open(&self, path: &str) -> io::Result<Box<dyn Read + Send>>;
 
+    /// Returns how many small files should be read at once.
+    fn read_concurrency(&self) -> usize {
+        8
+    }
+
+    /// Returns the same files, prepared for reading `paths` once and in about this order.
+    fn for_reading(self: Arc<Self>, paths: &[String]) -> Arc<dyn SnapshotFiles>;
+
     /// Opens a snapshot of a part, which contains studies and buckets.
     ///
     /// # Errors

@@ -1,16 +1,14 @@
 //! Divides a large bucket into groups, so that a backup rewrites only the groups that have changed.
 //!
-//! The name of a group is a prefix of the hexadecimal BLAKE3 digest of its keys. Its directory
-//! contains all versions of those keys, and a file with their metadata.
+//! The cluster numbers the keys of a bucket in the order of their first use, and a group is a range of
+//! these numbers. New objects therefore share a few groups, however large the bucket is. The directory
+//! of a group contains all versions of its keys, and a file with their metadata.
 
-use std::collections::BTreeMap;
-
-use pacsvault_model::ids::{Digest, ObjectKey};
 use serde::{Deserialize, Serialize};
 
-/// The number of digits in the names of the groups, for buckets with more than a number of versions.
-/// There are few steps, because a backup reads all content again when the paths change.
-const DIGITS_BY_SIZE: [(usize, u64); 3] = [(1, 100), (2, 10_000), (3, 250_000)];
+/// The most versions that a bucket can have before it is divided.
+pub(crate) const UNGROUPED_VERSIONS_MAX: usize = 100;
+const GROUP_KEYS: u64 = 256;
 
 /// The totals of a group, a bucket or a study.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,28 +30,9 @@ impl Totals {
     }
 }
 
-/// Returns the length of the group names that a bucket needs, or `None` if it needs no groups.
-pub(crate) fn digits_for(version_count: u64) -> Option<usize> {
-    let step = DIGITS_BY_SIZE
-        .iter()
-        .rfind(|(_, threshold)| version_count > *threshold);
-    step.map(|(digits, _)| *digits)
-}
-
-/// Returns the common length of the names, or `None` if there are no groups or a name is invalid.
-pub(crate) fn digits_of(groups: &BTreeMap<String, Totals>) -> Option<usize> {
-    let digits = groups.keys().next()?.len();
-    let is_valid =
-        |name: &String| name.len() == digits && name.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let is_supported = DIGITS_BY_SIZE
-        .iter()
-        .any(|(supported, _)| *supported == digits);
-    (is_supported && groups.keys().all(is_valid)).then_some(digits)
-}
-
-/// Returns the name of the group to which `key` belongs.
-pub(crate) fn name_of(key: &ObjectKey, digits: usize) -> String {
-    Digest::of(key.to_string().as_bytes()).to_string()[..digits].to_owned()
+/// Returns the name of the group for the key that has `number` in the change feed of its bucket.
+pub(crate) fn name_of(number: u64) -> String {
+    format!("{:04}", number / GROUP_KEYS)
 }
 
 /// Returns the directory of a group, relative to that of its bucket.

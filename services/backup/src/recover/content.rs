@@ -32,7 +32,7 @@ use pacsvault_model::{
         recovery::{RecoveredVersion, RecoveryStep},
     },
     documents::{CORRECTION, SCRATCH},
-    ids::{ObjectKey, ObjectScope, VersionNumber},
+    ids::{ObjectKey, ObjectScope, ProfileName, VersionNumber},
     layout::Layout,
     origin::{Origin, RequestId},
 };
@@ -149,12 +149,13 @@ pub struct Copier<'a> {
 }
 
 /// Copies from one open part of the repository.
+#[derive(Clone)]
 struct PartCopier<'a> {
     options: &'a Copier<'a>,
     client: &'a Client,
     part: Arc<dyn SnapshotFiles>,
     layout: Arc<Layout>,
-    budget: Budget,
+    budget: &'a Budget,
     pass: Pass,
     is_recovery: bool,
 }
@@ -291,7 +292,7 @@ impl Copier<'_> {
             client: self.client,
             part,
             layout: self.client.coordinator().linearizable_layout().await?,
-            budget: Budget::new(self.jobs),
+            budget: &Budget::new(self.jobs),
             pass,
             is_recovery: matches!(self.selection, Selection::All { .. }),
         };
@@ -339,8 +340,26 @@ impl PartCopier<'_> {
         let objects = Box::pin(self.load_objects(scope, versions)).await?;
         match self.pass {
             Pass::Plan => Ok(self.plan_objects(&objects)),
-            Pass::Copy => Box::pin(self.copy_objects(objects)).await,
+            Pass::Copy => {
+                let copier = self.with_read_plan(&objects).await?;
+                Box::pin(copier.copy_objects(objects)).await
+            }
         }
+    }
+
+    /// Returns a copier that combines the reads of the versions that the cluster lacks.
+    async fn with_read_plan(&self, objects: &[ObjectVersions]) -> Result<Self, Error> {
+        let missing = objects.iter().flat_map(|object| {
+            let versions = object.in_snapshot.iter();
+            versions.filter(|version| self.find_existing(object, version).is_none())
+        });
+        let paths = Vec::from_iter(missing.map(snapshot_path));
+        let files = self.part.clone();
+        let part = read_blocking(&self.part, move |_| Ok(files.for_reading(&paths))).await?;
+        Ok(Self {
+            part,
+            ..self.clone()
+        })
     }
 
     fn plan_objects(&self, objects: &[ObjectVersions]) -> CopyTotals {
@@ -577,13 +596,17 @@ impl PartCopier<'_> {
     /// snapshot and none in the cluster.
     fn plan_packs(&self, objects: &[ObjectVersions]) -> Vec<Vec<usize>> {
         let mut groups = BTreeMap::<_, Vec<_>>::new();
+        let mut profiles = BTreeMap::new();
         for (position, object) in objects.iter().enumerate() {
             if let [version] = &object.in_snapshot[..]
                 && version.key.is_instance()
                 && object.in_cluster.is_empty()
                 && (version.version == 1 || !self.is_recovery)
             {
-                let profile = profile_for_rewrite(&self.layout, &version.profile);
+                let profile = profiles
+                    .entry(&version.profile)
+                    .or_insert_with(|| self.pack_profile(version))
+                    .clone();
                 let origin = &version.origin;
                 let writer = self
                     .is_recovery
@@ -624,6 +647,18 @@ impl PartCopier<'_> {
         packs
     }
 
+    /// Returns the profile for a pack that contains `version`. The disks may have no room for what was in
+    /// object storage, so a disaster recovery writes that directly while the buckets are available.
+    fn pack_profile(&self, version: &Version) -> Option<ProfileName> {
+        let coordinator = self.client.coordinator();
+        profile_for_rewrite(&self.layout, &version.profile).or_else(|| {
+            let name: ProfileName = version.profile.parse().ok()?;
+            let profile = self.layout.profiles.get(&name)?;
+            let achievable = coordinator.check_target_achievable(&self.layout, profile);
+            (self.is_recovery && achievable.is_ok()).then_some(name)
+        })
+    }
+
     /// Writes the packs of a study, and records the results in `objects`.
     async fn import_packs(&self, objects: &mut [ObjectVersions]) {
         let packs = self.plan_packs(objects);
@@ -631,7 +666,9 @@ impl PartCopier<'_> {
             let members = positions
                 .iter()
                 .map(|position| &objects[*position].in_snapshot[0]);
-            self.import_pack(members.collect())
+            let members = Vec::from_iter(members);
+            let profile = self.pack_profile(members[0]);
+            self.import_pack(members, profile)
         });
         let results = join_all(imports).await;
         for (positions, result) in packs.into_iter().zip(results) {
@@ -645,7 +682,11 @@ impl PartCopier<'_> {
         clippy::disallowed_methods,
         reason = "a recovery restores the stored bytes"
     )]
-    async fn import_pack(&self, members: Vec<&Version>) -> Result<(), RequestError> {
+    async fn import_pack(
+        &self,
+        members: Vec<&Version>,
+        profile: Option<ProfileName>,
+    ) -> Result<(), RequestError> {
         let _permit = self
             .budget
             .admit_write(total_bytes(members.iter().copied()))
@@ -655,7 +696,9 @@ impl PartCopier<'_> {
             // A pack is not retried, so nothing is buffered for that.
             let content =
                 Source::stream_with_budget(read_file(self.part.clone(), version), |_| false);
-            ready(Ok((put_header(version, &self.layout), content)))
+            let mut header = put_header(version, &self.layout);
+            header.profile.clone_from(&profile);
+            ready(Ok((header, content)))
         };
         let instances = stream::iter(0..members.len())
             .map(open)

@@ -31,7 +31,7 @@ pub struct IdentityRecovery {
     pub totals: IdentityTotals,
     /// Whether the new cluster has the keyring of the original one. Otherwise, it cannot match the
     /// pseudonyms of patients or decrypt their records, and only rejections and labels are restored.
-    has_original_keys: bool,
+    pub has_original_keys: bool,
 }
 
 impl IdentityRecovery {

@@ -11,9 +11,6 @@ use crate::{
     table::Table,
 };
 
-/// The number of files of a table that are read concurrently.
-const TABLE_READS_MAX: usize = 8;
-
 pub(super) fn corrupt(cause: impl ToString) -> Error {
     Error::Corrupt(cause.to_string())
 }
@@ -36,7 +33,9 @@ pub(super) async fn read_table<T: DeserializeOwned + Send + 'static>(
 ) -> Result<impl Stream<Item = Result<Vec<T>, Error>> + Unpin, Error> {
     let shards = read_blocking(snapshot, move |root| table.shards(root)).await?;
     let read = move |shard: String| read_blocking(snapshot, move |root| table.read(root, &shard));
-    Ok(stream::iter(shards).map(read).buffered(TABLE_READS_MAX))
+    Ok(stream::iter(shards)
+        .map(read)
+        .buffered(snapshot.read_concurrency()))
 }
 
 /// Runs `work` on the snapshot in a blocking task.

@@ -244,3 +244,28 @@ fn invalid_locations_are_rejected_without_revealing_secrets() {
         );
     }
 }
+
+#[test]
+fn latest_snapshot_is_not_chosen_silently_among_concurrent_clusters() {
+    // Each number is the hour at which the catalog of one daily snapshot was recovered.
+    for (recovered_at, is_ambiguous) in [
+        ([0, 0, 30, 30], false),
+        ([0, 20, 30, 60], false),
+        ([0, 0, 0, 30], true),
+        ([0, 0, 30, 0], true),
+    ] {
+        let with_catalog = |(entry, hour): (SnapshotEntry, u64)| {
+            with_info(entry, |info| {
+                info.incarnation.since_millis = hour.min(1) * (START_MILLIS + hour * HOUR_MILLIS);
+            })
+        };
+        let entries = Vec::from_iter(
+            nightly_snapshots(4)
+                .into_iter()
+                .zip(recovered_at)
+                .map(with_catalog),
+        );
+        let (_, warning) = select(&entries, None).expect("a snapshot is complete");
+        assert_eq!(warning.is_some(), is_ambiguous, "{recovered_at:?}");
+    }
+}
