@@ -105,7 +105,7 @@ pub use pacsvault_coordinator::{GetQuery, PutHeader};
 pub use pacsvault_dicom as dicom;
 use pacsvault_imaging::storage::{content, objects};
 pub use pacsvault_imaging::{
-    accept::StoreOptions,
+    accept::{StoreOptions, reconcile},
     identity,
     open::{
         listing::Study,

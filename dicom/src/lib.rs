@@ -89,3 +89,7 @@ pub use patient::{
     Comparison, DEMOGRAPHIC_TAGS, Demographics, IDENTITY_TAGS, Patient, PatientId, attribute_value,
     label_attributes, patient_label,
 };
+
+/// The Instance Availability of content that must be copied from slower storage before it can be
+/// retrieved (`SPEC: PS3.3 §C.4.23.1.1`).
+pub const NEARLINE: &str = "NEARLINE";

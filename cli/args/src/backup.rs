@@ -103,10 +103,10 @@ pub enum Backup {
     Restore(Restore),
     /// Recover a whole cluster, or selected studies, from a snapshot
     ///
-    /// A full recovery needs an empty cluster. It restores all versions with their numbers, the
-    /// legal holds, the retention dates, the audit log and the policy. Clients cannot use the
-    /// cluster until it finishes. With `--study` or `--bucket`, the data is instead added to a
-    /// cluster that is in use, as new versions.
+    /// A full recovery needs an empty cluster. It restores the list of studies, the legal holds, the
+    /// audit log and the policy, and opens the cluster to clients. It then copies the content:
+    /// requested studies first, and the others from the newest to the oldest. With `--study` or
+    /// `--bucket`, the data is instead added to a cluster that is in use, as new versions.
     ///
     /// The command requires an operator certificate and the keyring. If it is interrupted, run it
     /// again. See docs/runbooks/disaster-recovery.md.
@@ -283,7 +283,7 @@ pub struct Recover {
     /// Practice while the original cluster is in use. The new cluster can never write to its backups
     #[arg(long, conflicts_with_all = ["study", "bucket"])]
     pub rehearsal: bool,
-    /// Finish the recovery without the files that cannot be read
+    /// Finish without unreadable files. A full recovery skips only those that an earlier run has listed
     #[arg(long)]
     pub skip_corrupt: bool,
     /// Number of files or packs to write concurrently. Fewer are written if they are large

@@ -37,6 +37,7 @@ use pacsvault_model::{
         expunge::ExpungeReason,
         identity::{IdentityChange, IdentityCommand},
         open_pack::OpenPackCommand,
+        recovery::RecoveryStep,
         removal::RemovalMode,
         tiering,
     },
@@ -164,6 +165,9 @@ pub fn rule(command: &Command) -> CommandRule<'_> {
                 (GATEWAYS, One(Permission::STORE, Resource::Scope(study)))
             }
         },
+        Command::Put(put) if put.options.original.is_some() => {
+            (OPERATORS, One(Permission::STORE, Object(&put.commit.key)))
+        }
         Command::Put(put) if put.commit.media_type == DELETE_MARKER => {
             (GATEWAYS, One(Permission::DELETE, Object(&put.commit.key)))
         }
@@ -324,6 +328,14 @@ fn governance_rule(command: &GovernanceCommand) -> CommandRule<'_> {
                 Permission::CONTROL.for_action("resume-deletions"),
                 Resource::Tenant(tenant),
             ),
+        ),
+        GovernanceCommand::Recover(RecoveryStep::Request(_) | RecoveryStep::RequestObject(_)) => {
+            (CreatedByNode, Internal)
+        }
+        // The catalog accepts these steps only from the operator who started the recovery.
+        GovernanceCommand::Recover(step) if step.copied_scope().is_some() => (
+            DirectToLeader,
+            One(Permission::CONTROL.for_action("recover"), Cluster),
         ),
         // A recovery grants its caller access to all data, and then installs a policy.
         GovernanceCommand::Recover(_) => (DirectToLeader, Requirement::All(RECOVER, Cluster)),
@@ -621,6 +633,9 @@ fn is_witness_duty(command: &Command) -> bool {
                 GovernanceCommand::Record(_)
                     | GovernanceCommand::MergeJournal(_)
                     | GovernanceCommand::ResetPolicy(_)
+                    | GovernanceCommand::Recover(
+                        RecoveryStep::Request(_) | RecoveryStep::RequestObject(_)
+                    )
             )
         )
 }

@@ -15,6 +15,7 @@
 //! - A read-only request never has an unknown outcome.
 
 use std::{
+    cell::Cell,
     collections::{BTreeMap, BTreeSet, VecDeque},
     pin::pin,
     sync::Arc,
@@ -78,6 +79,25 @@ const CONCURRENT_ATTEMPTS_MAX: usize = 3;
 /// How long a request waits for its running attempts once no leader is reachable. An attempt that is
 /// still connecting ends within this time, which makes the failure definite.
 const SETTLE_TIMEOUT: Duration = Duration::from_millis(1_100);
+/// How long a request waits for content that is still in a backup.
+const NEARLINE_TIMEOUT: Duration = Duration::from_secs(300);
+const NEARLINE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+thread_local! {
+    static WAITS_FOR_BACKUP: Cell<bool> = const { Cell::new(true) };
+}
+
+/// Makes the requests of `work` fail at once with `PV-NEARLINE`, instead of waiting for a disaster
+/// recovery. A write uses it for the reads that it can do without.
+pub fn unless_nearline<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    let mut work = Box::pin(work);
+    std::future::poll_fn(move |context| {
+        let previous = WAITS_FOR_BACKUP.replace(false);
+        let poll = work.as_mut().poll(context);
+        WAITS_FOR_BACKUP.set(previous);
+        poll
+    })
+}
 
 /// The reply to a request that may have been sent more than once.
 pub struct CatalogResponse<T> {
@@ -154,11 +174,32 @@ impl CatalogClient {
         let CatalogResponse {
             reply,
             maybe_duplicated,
-        } = self.send(&primary, &fallback).await?;
+        } = self.send_when_online(&primary, &fallback).await?;
         Ok(CatalogResponse {
             reply: extract_reply::<C>(reply, primary.is_read_only())?,
             maybe_duplicated,
         })
+    }
+
+    /// Repeats a request while a disaster recovery copies the content that it needs.
+    async fn send_when_online(
+        self: &Arc<Self>,
+        primary: &Request,
+        fallback: &Request,
+    ) -> Result<CatalogResponse<Reply>, RequestError> {
+        let deadline = self.env.now().0 + NEARLINE_TIMEOUT;
+        loop {
+            match self.send(primary, fallback).await {
+                Err(mut error) if error.code == ErrorCode::Nearline && WAITS_FOR_BACKUP.get() => {
+                    if self.env.now().0 >= deadline {
+                        error.class = Class::Retry;
+                        return Err(error);
+                    }
+                }
+                result => return result,
+            }
+            self.env.sleep(NEARLINE_POLL_INTERVAL).await;
+        }
     }
 
     async fn send(

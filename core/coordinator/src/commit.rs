@@ -184,6 +184,7 @@ impl Committer {
         strict: bool,
         layout: &Layout,
     ) -> Result<CompletedWrite, RequestError> {
+        let is_recovered = matches!(&command, Command::Put(put) if put.options.original.is_some());
         match self.propose_commit(command).await? {
             Some(Outcome::Committed {
                 version: committed, ..
@@ -219,6 +220,9 @@ impl Committer {
             }) => {
                 if !created {
                     pacsvault_model::sometimes!("recovery: write returned an earlier record");
+                }
+                if is_recovered {
+                    return self.acknowledge_without_signature(*committed, layout);
                 }
                 self.acknowledge(*committed, created, layout)
             }
@@ -300,8 +304,8 @@ impl Committer {
         }
     }
 
-    /// Builds the result of a write that an open pack will commit.
-    pub(crate) fn acknowledge_member(
+    /// Builds the result of a write that an open pack will commit, or that already has a receipt.
+    pub(crate) fn acknowledge_without_signature(
         &self,
         mut committed: CommittedVersion,
         layout: &Layout,

@@ -70,7 +70,7 @@ mod table_cache;
 mod throttle;
 mod verify;
 
-pub use catalog_client::CatalogResponse;
+pub use catalog_client::{CatalogResponse, unless_nearline};
 pub use commit::{CompletedWrite, ReceiptSigner};
 pub use coordinator::{Coordinator, rewrap_after_key_rotations};
 pub use evidence::CheckedVersion;

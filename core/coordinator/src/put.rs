@@ -184,7 +184,9 @@ impl Upload {
         if let Some(slot) = &self.slot
             && let Some(version) = slot.acknowledge(&commit, &epochs, &layout)
         {
-            return self.committer.acknowledge_member(version, &layout);
+            return self
+                .committer
+                .acknowledge_without_signature(version, &layout);
         }
         self.committer.open_pack = self.packs.prepare_commit(&commit.key).await;
         let bucket = self.header.bucket.take();

@@ -494,6 +494,20 @@ impl Keyring {
         Ok(details)
     }
 
+    /// Encrypts the study attributes and the series attributes of the instance `key`, as a write does.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Self::begin_write`].
+    pub fn encrypt_shared_attributes(
+        &self,
+        key: &ObjectKey,
+        attributes: &[Attribute],
+    ) -> Result<[Bytes; 2], Error> {
+        let encrypted = WriteAttributes::new(self, key, attributes)?;
+        Ok([encrypted.encrypted_study, encrypted.encrypted_series])
+    }
+
     /// Decrypts the attributes that the instances of a study or series share. Empty input yields no
     /// attributes.
     ///
@@ -817,7 +831,7 @@ pub(crate) fn decrypt_own_details(
 
 /// Splits attributes into study, series and instance level, in that order. Omits the SOP Instance
 /// UID if `key` already contains it.
-fn split_by_level(key: &ObjectKey, attributes: &[Attribute]) -> [Vec<Attribute>; 3] {
+pub fn split_by_level(key: &ObjectKey, attributes: &[Attribute]) -> [Vec<Attribute>; 3] {
     const STUDY: usize = 0;
     const SERIES: usize = 1;
     const INSTANCE: usize = 2;

@@ -218,6 +218,7 @@ error_codes! {
     BackupJobOverdue = "PV-BACKUP-JOB-OVERDUE",
     RestoreTestFailed = "PV-RESTORE-TEST-FAILED",
     RecoveryIncomplete = "PV-RECOVERY-INCOMPLETE",
+    Nearline = "PV-NEARLINE",
     MediaVerificationDue = "PV-MEDIA-VERIFICATION-DUE",
 
     // The command line

@@ -84,6 +84,10 @@ impl RequestId {
     /// placeholder, although it is no longer in a pack.
     pub const PACKED: &'static str = "packed";
 
+    /// The ID of the requests with which a disaster recovery copies content. It distinguishes them from
+    /// the other requests of the same operator.
+    pub const RECOVERY: &'static str = "recovery";
+
     /// Creates an ID from 64 random bits.
     pub fn new(random: u64) -> Self {
         Self(format!("{random:016x}").into())

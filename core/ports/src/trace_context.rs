@@ -10,7 +10,8 @@
 //!
 //! # Invariants
 //!
-//! - A request ID is used only for identification. No decision depends on it.
+//! - A request ID is used only for identification. No decision depends on it, except that the operator
+//!   of a disaster recovery marks its writes with [`RequestId::RECOVERY`].
 //! - An actor is an unverified claim, which the node that handles the request checks.
 //! - A task that outlives its request does not run in that request's context.
 

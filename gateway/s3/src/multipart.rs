@@ -694,6 +694,7 @@ async fn join_parts(
         expected,
         upload: Some(upload_ref(&upload)),
         settings: upload.settings,
+        original: None,
     };
     content::store(
         context,

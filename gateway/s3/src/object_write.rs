@@ -229,7 +229,7 @@ pub async fn put_object(
     let options = v1::PutOptions {
         expected: expected_version,
         settings: Some(settings.clone()),
-        upload: None,
+        ..Default::default()
     };
     let stored = content::store(
         context,
@@ -368,7 +368,7 @@ pub async fn copy_object(
     let options = v1::PutOptions {
         expected: expected_version,
         settings: Some(settings),
-        upload: None,
+        ..Default::default()
     };
     let stored = content::store(
         context,

@@ -5,6 +5,7 @@
 //! already is as the client requests. During an outage, the retry also keeps the first version,
 //! which has shards in the missing site.
 
+use pacsvault_coordinator::unless_nearline;
 use pacsvault_model::{
     catalog::CommittedVersion,
     ids::{ObjectKey, ObjectScope},
@@ -103,7 +104,7 @@ async fn recent_version(
     let lookup = TraceContext::current()
         .with_actor(None)
         .attach(versions::current(context, key));
-    let current = lookup.await.ok()??;
+    let current = unless_nearline(lookup).await.ok()??;
     let is_retry = current.origin.on_behalf_of == context.subject()?
         && context.now_millis().saturating_sub(current.time.0) <= RETRY_WINDOW_MS
         && current.settings.is_null

@@ -400,9 +400,13 @@ pub fn row_to_json(row: &[Attribute], level: FindLevel, base: &str) -> Map<Strin
         dicom_json::tag_key(tags::SPECIFIC_CHARACTER_SET),
         json!({"vr": "CS", "Value": ["ISO_IR 192"]}),
     );
+    let availability = match attribute_value(row, tags::INSTANCE_AVAILABILITY) {
+        "" => "ONLINE",
+        other => other,
+    };
     attributes.insert(
         dicom_json::tag_key(tags::INSTANCE_AVAILABILITY),
-        json!({"vr": "CS", "Value": ["ONLINE"]}),
+        json!({"vr": "CS", "Value": [availability]}),
     );
     attributes
 }

@@ -147,7 +147,9 @@ impl RequestKeys {
         for &tag in &self.returned_tags {
             let value = attribute_value(row, tag);
             match tag {
-                tags::INSTANCE_AVAILABILITY => response.push_text(tag, ONLINE, ""),
+                tags::INSTANCE_AVAILABILITY if value.is_empty() => {
+                    response.push_text(tag, ONLINE, "")
+                }
                 // The offset must not be sent empty (`SPEC: PS3.4 §C.4.1.1.3.2`).
                 tags::TIMEZONE_OFFSET_FROM_UTC if value.is_empty() => {}
                 tags::REQUEST_ATTRIBUTES_SEQUENCE => {

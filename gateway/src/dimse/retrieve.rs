@@ -294,7 +294,15 @@ impl RetrieveService {
                 .iter()
                 .filter_map(|uid| uid.parse().ok())
                 .collect();
-            let mut versions = listing::locate(&self.gateway.client, tenant, &instances).await?;
+            let client = &self.gateway.client;
+            let mut versions = listing::locate(client, tenant, &instances).await?;
+            if versions.len() < instances.len() && !studies.is_empty() {
+                // The UIDs of a nearline study are unknown until a request has waited for the study.
+                for study in studies.iter().filter_map(|uid| uid.parse().ok()) {
+                    listing::study_view(client, tenant, &study).await?;
+                }
+                versions = listing::locate(client, tenant, &instances).await?;
+            }
             // If the request specifies studies or series, each instance must belong to them.
             let is_allowed = |list: &[String], uid: Option<&Uid>| {
                 list.is_empty()

@@ -29,5 +29,5 @@ pub use self::hold::Hold;
 pub use application::{Stored, pack_member, store_source, store_stream};
 pub use error::AcceptError;
 pub use incoming::{Accepted, Incoming, Route};
-pub use repeated::Transcoder;
+pub use repeated::{Transcoder, reconcile};
 pub use sender::{Sender, StoreOptions};

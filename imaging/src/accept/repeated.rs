@@ -14,7 +14,7 @@ use std::io;
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, future::BoxFuture, stream};
-use pacsvault_coordinator::PutHeader;
+use pacsvault_coordinator::{PutHeader, unless_nearline};
 use pacsvault_dicom::{
     Attribute, attribute_value,
     correction::has_same_description,
@@ -25,7 +25,7 @@ use pacsvault_dicom::{
 use pacsvault_model::{
     catalog::CommittedVersion,
     documents::{COPY_OF, INSTANCE_COPY, PENDING_VERSION, SCRATCH},
-    ids::{Digest, ObjectKey, ObjectScope, StudyItem},
+    ids::{Digest, ObjectKey, ObjectScope, StudyItem, Uid, VersionNumber},
     study_view::StudyView,
     wire::v1,
 };
@@ -150,11 +150,8 @@ impl Repeated<'_> {
         if let Some(output) = self.try_to_replace(spool).await? {
             return Ok((output, false));
         }
-        let sender = Digest::of(self.arrival.sender.as_bytes()).to_string();
-        let mut header = self.document(
-            &format!("pending-{}-{sender:.16}.dcm", self.received.instance),
-            PENDING_VERSION,
-        );
+        let name = pending_name(&self.received.instance, &self.arrival.sender);
+        let mut header = self.document(&name, PENDING_VERSION);
         header.attributes.extend(copy_of);
         Ok((self.put(header, spool.open(archive).await?).await?, false))
     }
@@ -208,7 +205,7 @@ impl Repeated<'_> {
                 ..Default::default()
             };
             let view = StudyView::from(
-                as_certificate(self.archive.call(request))
+                unless_nearline(as_certificate(self.archive.call(request)))
                     .await
                     .map_err(io::Error::other)?,
             );
@@ -228,17 +225,21 @@ impl Repeated<'_> {
                 continue;
             }
             let file = spool.open(self.archive).await.map_err(io::Error::other)?;
-            let received = self
-                .fingerprint(file, size_bytes, &self.header.attributes, decodes)
-                .await?;
+            let transcoder = decodes.then_some(self.transcoder);
+            let received =
+                fingerprint(file, size_bytes, &self.header.attributes, transcoder).await?;
             let file = spool::read(self.archive, stored.key(), stored.version)
                 .await
                 .map_err(io::Error::other)?;
             let file = edit_file(file, edit.clone(), Reservation::empty()).await?;
-            let found = self
-                .fingerprint(file, stored.commit.size_bytes, stored.attributes(), decodes)
-                .await?
-                .compare(&received);
+            let found = fingerprint(
+                file,
+                stored.commit.size_bytes,
+                stored.attributes(),
+                transcoder,
+            )
+            .await?
+            .compare(&received);
             match found {
                 Match::Different => {}
                 Match::OtherPatient if is_explained => return Ok(Match::Copy),
@@ -249,47 +250,96 @@ impl Repeated<'_> {
         }
         Ok(Match::Different)
     }
+}
 
-    async fn fingerprint(
-        &self,
-        mut file: FileStream,
-        size_bytes: u64,
-        attributes: &[Attribute],
-        decodes: bool,
-    ) -> io::Result<Fingerprint> {
-        if decodes && !is_plain(attributes) {
-            let transcode = self
-                .transcoder
-                .ok_or_else(|| io::Error::other("only a gateway can decode images"))?;
+/// Applies the rules for a repeated instance to `arrived`, which was acknowledged while `current` was
+/// still in a backup. Unless they have the same content, it is stored again as a pending version,
+/// whose key and version number are returned.
+///
+/// # Errors
+/// Fails if a version cannot be read or stored.
+pub async fn reconcile(
+    archive: &Archive,
+    current: &CommittedVersion,
+    arrived: &CommittedVersion,
+) -> Result<Option<(ObjectKey, VersionNumber)>, RequestError> {
+    let key = arrived.key();
+    let (Some(study), Some(instance)) = (key.study(), key.instance()) else {
+        return Ok(None);
+    };
+    let mut fingerprints = Vec::new();
+    for version in [current, arrived] {
+        let file = spool::read(archive, version.key(), version.version).await?;
+        let result = fingerprint(file, version.commit.size_bytes, version.attributes(), None);
+        fingerprints.extend(result.await);
+    }
+    let comparison = match &fingerprints[..] {
+        [stored, received] => stored.compare(received),
+        _ => Match::Different,
+    };
+    let is_described_alike = has_same_description(arrived.attributes(), current.attributes());
+    if is_described_alike && matches!(comparison, Match::Same | Match::Copy) {
+        return Ok(None);
+    }
+    let name = pending_name(instance, &arrived.origin.sender());
+    let item = StudyItem::Document(name.parse().expect("a UID is valid in a document name"));
+    let pending = ObjectKey::in_study(key.tenant.clone(), study.clone(), item);
+    let mut header = PutHeader::new(pending.clone(), PENDING_VERSION);
+    header.attributes = arrived.attributes().to_vec();
+    if comparison != Match::Different {
+        header.attributes.push(Attribute {
+            tag: COPY_OF,
+            value: current.commit.content_id.to_string(),
+        });
+    }
+    let file = spool::read(archive, key.clone(), arrived.version).await?;
+    let output = Box::pin(upload::put(archive, header, file)).await?;
+    Ok(Some((pending, output.receipt.version)))
+}
+
+fn pending_name(instance: &Uid, sender: &str) -> String {
+    let sender = Digest::of(sender.as_bytes()).to_string();
+    format!("pending-{instance}-{sender:.16}.dcm")
+}
+
+/// If `decoding` is set, compressed pixel data is decoded with its transcoder.
+async fn fingerprint(
+    mut file: FileStream,
+    size_bytes: u64,
+    attributes: &[Attribute],
+    decoding: Option<Option<Transcoder>>,
+) -> io::Result<Fingerprint> {
+    if let Some(transcoder) = decoding.filter(|_| !is_plain(attributes)) {
+        let transcode =
+            transcoder.ok_or_else(|| io::Error::other("only a gateway can decode images"))?;
+        return Fingerprint::of(
+            transcode(file, size_bytes, attributes.to_vec()).await?,
+            EXPLICIT_LITTLE,
+        )
+        .await;
+    }
+    let mut head = Bytes::new();
+    while head.len() < FILE_META_BYTES_MAX
+        && let Some(chunk) = file.try_next().await?
+    {
+        head = if head.is_empty() {
+            chunk
+        } else {
+            [head, chunk].concat().into()
+        };
+        if let Some((syntax, offset)) =
+            locate_data_set(&head).filter(|(_, offset)| *offset < head.len())
+        {
             return Fingerprint::of(
-                transcode(file, size_bytes, attributes.to_vec()).await?,
-                EXPLICIT_LITTLE,
+                stream::iter([Ok(head.slice(offset..))]).chain(file).boxed(),
+                &syntax,
             )
             .await;
         }
-        let mut head = Bytes::new();
-        while head.len() < FILE_META_BYTES_MAX
-            && let Some(chunk) = file.try_next().await?
-        {
-            head = if head.is_empty() {
-                chunk
-            } else {
-                [head, chunk].concat().into()
-            };
-            if let Some((syntax, offset)) =
-                locate_data_set(&head).filter(|(_, offset)| *offset < head.len())
-            {
-                return Fingerprint::of(
-                    stream::iter([Ok(head.slice(offset..))]).chain(file).boxed(),
-                    &syntax,
-                )
-                .await;
-            }
-        }
-        Err(io::Error::other(
-            "the File Meta Information is missing or too long",
-        ))
     }
+    Err(io::Error::other(
+        "the File Meta Information is missing or too long",
+    ))
 }
 
 /// Returns whether the certificate cannot read the study, or the study is withheld after a rewind.

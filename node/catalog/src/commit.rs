@@ -39,8 +39,8 @@ use crate::{
     context::{CommandContext, CommandError},
     deliveries,
     durability::DurabilityChecker,
-    erasure, instance_uids, key_rotation, keys,
-    objects::{by_write_id, read_object, read_version, resolve},
+    erasure, instance_uids, key_rotation, keys, nearline,
+    objects::{by_write_id, read_version, resolve},
     overlay::Overlay,
     queue::Queue,
     rejections,
@@ -85,10 +85,10 @@ pub(crate) fn commit(
             current_encoding(txn.overlay, earlier)?,
         )?);
     }
-    rejections::check_storable(txn.overlay, &commit.key)?;
+    rejections::check_storable(txn, &commit.key)?;
     key_rotation::check_not_retired(txn.overlay, commit)?;
     let name = keys::object_name(&commit.key);
-    let object = read_object(txn.overlay, &name)?.unwrap_or_default();
+    let object = nearline::object_for_write(txn.overlay, &commit.key)?;
     let assessment = durability.assess(layout, commit, latest_profile);
     let same_content = find_duplicate(txn.overlay, commit, object.current.as_ref())?;
     // No writer can request the profile with which the cluster has placed a version in object storage.

@@ -566,6 +566,18 @@ pub(crate) fn start_history(
     update_state(overlay, |state| state.history_millis = context.time.0)
 }
 
+/// Records that `version` was current before the first change of a key, which did not know about it.
+pub(crate) fn set_first_version(
+    overlay: &mut Overlay<'_>,
+    name: &[u8],
+    version: VersionNumber,
+) -> Result<(), Error> {
+    if let Some((row, _)) = scan_prefix(overlay, Table::Timeline.key(&[name]), 1)?.pop() {
+        overlay.put(row, version.0.to_be_bytes().to_vec());
+    }
+    Ok(())
+}
+
 /// Adds a timeline row stating that `after` replaces the current version of `before` at `time`. If
 /// a key changes several times within one millisecond, only the first change is recorded.
 pub(crate) fn record_change(

@@ -26,7 +26,7 @@ use pacsvault_model::{
 use crate::{
     access,
     context::{CommandError, not_allowed},
-    keys,
+    keys, nearline,
     objects::{live::LiveRecord, members::pack_id, shared},
     review,
     tables::{Table, read_message, scope_prefix},
@@ -69,8 +69,12 @@ pub(crate) fn set_oldest_generation(
     txn: &mut Txn<'_, '_>,
     oldest_generation: u32,
 ) -> Result<Outcome, CommandError> {
-    if review::count(txn.overlay)? > 0 && oldest_generation > self::oldest_generation(txn.overlay)?
-    {
+    let retires_keys = oldest_generation > self::oldest_generation(txn.overlay)?;
+    if retires_keys && nearline::count(txn.overlay)? > 0 {
+        let reason = "cannot retire keys until the disaster recovery has copied all content";
+        return Err(not_allowed(reason).into());
+    }
+    if retires_keys && review::count(txn.overlay)? > 0 {
         return Err(not_allowed(
             "cannot retire keys that undecided writes may need; see `pacsvault cluster rewind list`",
         )

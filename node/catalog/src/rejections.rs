@@ -28,9 +28,9 @@ use pacsvault_model::{
 use crate::{
     audit::AuditEvent,
     context::CommandError,
-    evaluation_queue, feed,
+    evaluation_queue, feed, nearline,
     overlay::Overlay,
-    state, studies,
+    studies,
     tables::{Table, read_message, scan_prefix, scope_prefix},
     txn::Txn,
 };
@@ -71,12 +71,12 @@ pub fn reason(view: &dyn View, key: &ObjectKey) -> Result<Option<RejectionReason
 }
 
 /// Rejects the write of an instance that must not be stored again.
-pub(crate) fn check_storable(view: &dyn View, key: &ObjectKey) -> Result<(), CommandError> {
-    let Some(reason) = reason(view, key)?.filter(|reason| forbids_storage(*reason)) else {
+pub(crate) fn check_storable(txn: &Txn<'_, '_>, key: &ObjectKey) -> Result<(), CommandError> {
+    let Some(reason) = reason(txn.overlay, key)?.filter(|reason| forbids_storage(*reason)) else {
         return Ok(());
     };
     // A disaster recovery restores rejected instances too.
-    if state::recovery_blocker(view)?.is_some() {
+    if nearline::is_restoring_key(txn, key)? {
         return Ok(());
     }
     Err(Rejection::InstanceRejected(format!(
@@ -91,7 +91,7 @@ pub(crate) fn check_storable(view: &dyn View, key: &ObjectKey) -> Result<(), Com
 /// expired, and has now been stored again.
 pub(crate) fn on_stored(txn: &mut Txn<'_, '_>, key: &ObjectKey) -> Result<(), Error> {
     let is_expired = reason(txn.overlay, key)? == Some(RejectionReason::RetentionExpired);
-    if !is_expired || state::recovery_blocker(txn.overlay)?.is_some() {
+    if !is_expired || nearline::is_restoring_key(txn, key)? {
         return Ok(());
     }
     let study = ObjectScope::containing(key);

@@ -23,7 +23,7 @@ use crate::{
     audit_batches, conflicts,
     context::{CommandError, not_allowed},
     deletion::{self, rate_limit, trash_limit},
-    erasure, evaluation_queue, keys,
+    erasure, evaluation_queue, keys, nearline,
     objects::{VisibleObject, is_protected, visible_objects},
     patients, retention,
     trash::TrashEntry,
@@ -151,6 +151,10 @@ fn check(txn: &Txn<'_, '_>, study: &ObjectScope, mode: RemovalMode) -> Result<()
             Some(Rejection::Changed(study.to_string()))
         }
         RemovalMode::Erase(Some(patient)) => other_patient(txn.overlay, study, &patient)?,
+        // The end of a retention period can depend on a newer study, which may turn out to be unreadable.
+        RemovalMode::Expire if nearline::count(txn.overlay)? > 0 => Some(Rejection::Retained(
+            "no study expires until the disaster recovery has copied all content".to_owned(),
+        )),
         RemovalMode::Expire => {
             let assessment = retention::retention(txn.overlay, study)?;
             if assessment.dates.is_empty() {

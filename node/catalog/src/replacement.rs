@@ -36,9 +36,9 @@ use crate::{
     context::CommandError,
     durability::DurabilityChecker,
     instance_uids::Claim,
-    loss,
+    loss, nearline,
     objects::{is_protected, resolve},
-    retention, state,
+    retention,
     txn::Txn,
 };
 
@@ -64,8 +64,8 @@ pub(crate) fn check(
     let Some(current) = current.filter(|current| is_protected(current)) else {
         return Ok(Decision::Store);
     };
-    // A disaster recovery stores all versions of each object in order, and excludes other writers.
-    if state::recovery_blocker(txn.overlay)?.is_some() {
+    // A disaster recovery stores all versions of each object in order.
+    if nearline::is_restoring_key(txn, &commit.key)? {
         return Ok(Decision::Store);
     }
     let original = resolve(txn.overlay, current.clone())?;
@@ -182,7 +182,7 @@ pub(crate) fn check_uid_reuse(
     let Claim::Conflict(existing) = claim else {
         return Ok(());
     };
-    if state::recovery_blocker(txn.overlay)?.is_some() {
+    if nearline::is_restoring_key(txn, &commit.key)? {
         return Ok(());
     }
     let operation = format!("reuse the SOP Instance UID of {existing} in another series");

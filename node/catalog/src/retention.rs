@@ -32,6 +32,7 @@ use crate::{
     evaluation_queue::{self, continue_rescan, may_extend},
     feed, history,
     keys::prefix_range,
+    nearline,
     objects::object_count,
     overlay::Overlay,
     patient_holds, patients, rejections, review,
@@ -115,6 +116,9 @@ pub fn deletion_blocker(
     }
     if scope.study().is_none() {
         return Ok(None);
+    }
+    if let Some(rejection) = nearline::deletion_blocker(view, scope)? {
+        return Ok(Some(rejection));
     }
     if let Some(date) = date_blocker(view, scope)? {
         return Ok(Some(date));

@@ -20,7 +20,8 @@ use pacsvault_model::{
 };
 
 use crate::{
-    context::CommandError, tenant_usage, txn::Txn, versions::open_pack_table::OpenPackTable,
+    context::CommandError, nearline, tenant_usage, txn::Txn,
+    versions::open_pack_table::OpenPackTable,
 };
 
 /// The largest correction that is exempt. A correction only lists attributes, and without a bound
@@ -35,7 +36,10 @@ pub(crate) fn check_commit(
     commit: &CommitRecord,
     current: Option<&v1::StoredVersion>,
 ) -> Result<(), CommandError> {
-    if txn.context.member_unreachable.is_some() || is_exempt(txn, commit, current) {
+    if txn.context.member_unreachable.is_some()
+        || is_exempt(txn, commit, current)
+        || nearline::is_restoring_key(txn, &commit.key)?
+    {
         return Ok(());
     }
     check(txn, packs, &commit.key.tenant, commit.size_bytes)
@@ -69,6 +73,9 @@ pub(crate) fn check_import(
         .iter()
         .map(|member| member.size_bytes)
         .fold(0, u64::saturating_add);
+    if nearline::is_restoring_key(txn, &pack.key)? {
+        return Ok(());
+    }
     check(txn, packs, &pack.key.tenant, added_bytes)
 }
 

@@ -69,6 +69,18 @@ pub(crate) enum Table {
     Recovery = 23,
     /// Object name → the version number (u32) that a disaster recovery expects to restore.
     ExpectedVersion = 24,
+    /// Study or bucket → `NearlineRecord`.
+    Nearline = 30,
+    /// Position u64, nearline study → empty.
+    NearlineStudyQueue = 31,
+    /// Position u64, nearline bucket → empty.
+    NearlineBucketQueue = 32,
+    /// Name of an object in a nearline study → the highest version number (u32) that it has deleted.
+    NearlineDeletedVersion = 33,
+    /// Name of a requested object in a nearline bucket → empty.
+    NearlineObjectQueue = 34,
+    /// Name of an object that has left that queue → 01 if it was copied, and otherwise 00.
+    NearlineObjectResult = 35,
     /// Kind, 00, name → `JobReportRecord`. The row whose key has no fields contains the
     /// `DeletionRateRecord` that limits the rate of reports from backup certificates.
     Report = 20,

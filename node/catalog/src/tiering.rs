@@ -39,7 +39,7 @@ use crate::{
     audit::{self, AuditEvent},
     cold_rules,
     context::CommandError,
-    durability_floor, keys, objects,
+    durability_floor, keys, nearline, objects,
     overlay::Overlay,
     provenance,
     queue::{Queue, QueuedScope},
@@ -452,9 +452,12 @@ pub(crate) fn on_access(txn: &mut Txn<'_, '_>, access: &AccessEvent) -> Result<(
         .try_for_each(|study| mark_used(txn, study))
 }
 
-/// Marks `study` as used by a write, unless the write belongs to a migration.
+/// Marks `study` as used by a write, unless the write belongs to a migration or a recovery.
 pub(crate) fn on_write(txn: &mut Txn<'_, '_>, study: &ObjectScope) -> Result<(), Error> {
-    if study.study().is_none() || provenance::is_migrating(txn, study)? {
+    if study.study().is_none()
+        || provenance::is_migrating(txn, study)?
+        || nearline::is_restoring(txn, study)?
+    {
         return Ok(());
     }
     mark_used(txn, study)

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use pacsvault_authz::{GrantScope, Permission, dimse, policy::requester_grants};
 use pacsvault_catalog::{
-    approval, backup::reports, buckets::listing, deletion::rate_limit, objects, pack_usage,
-    retention, state, tiering, trash,
+    approval, backup::reports, buckets::listing, deletion::rate_limit, objects, packs, retention,
+    state, tiering, trash,
 };
 use pacsvault_model::{
     catalog::{Command, audit::AccessEvent, command::GovernanceCommand, reports::JobKind},
@@ -164,7 +164,7 @@ pub async fn get_overview(
         let hosts = request
             .full_policy
             .then(|| pacsvault_catalog::hosts::all(view));
-        let packs = pack_usage::totals(view)?;
+        let packs = packs::totals(view)?;
         #[allow(clippy::cast_precision_loss, reason = "the result is an estimate")]
         let compressed_fraction = match packs.content_bytes {
             0 => 1.0,

@@ -1,6 +1,6 @@
 //! The handlers with which a gateway decides how to store an instance, and whether to confirm it.
 
-use pacsvault_catalog::open_packs;
+use pacsvault_catalog::{nearline, open_packs};
 use pacsvault_model::{
     catalog::command::Attribute,
     ids::{LogIndex, ObjectKey, ObjectScope},
@@ -55,7 +55,10 @@ pub async fn describe(
             };
             arrival::study_issuer(registry, study.study()?, stored.as_ref(), &patient).ok()?
         });
-        let is_unused = stored.is_none() && open_packs::is_unused(view, &key)?;
+        // The backup may have the UID of a nearline study, and a member of an open pack cannot be refused.
+        let is_unused = stored.is_none()
+            && !nearline::is_nearline(view, &study)?
+            && open_packs::is_unused(view, &key)?;
         Ok(v1::Arrival {
             unused_index: if is_unused { applied.0 } else { 0 },
             stored_content_id: stored

@@ -15,6 +15,7 @@ use pacsvault_ports::peer::{Class, ErrorCode, Method, RequestError, rejection_to
 use crate::{
     context::{Authorized, Permit, RequestContext},
     error::Error,
+    nearline,
 };
 
 pub async fn list_buckets(
@@ -100,7 +101,8 @@ pub async fn list_objects(
     } else {
         Method::ListObjects.permission()
     };
-    let permit = authorize_listing(context, permission, &scope).await?;
+    let online = Box::pin(nearline::check_listing(context, &scope, &request));
+    let permit = authorize_listing(context, permission, &scope, online).await?;
     let page = context
         .node
         .scan(move |view| Ok(listing::objects(view, &scope, &request)?))
@@ -114,7 +116,8 @@ pub async fn list_changed_objects(
 ) -> Result<Authorized<v1::ListChangedObjectsResponse>, Error> {
     let scope = parse_bucket_scope(&request.scope)?;
     let permission = Method::ListChangedObjects.permission();
-    let permit = authorize_listing(context, permission, &scope).await?;
+    let online = Box::pin(nearline::require_online(context, [&scope]));
+    let permit = authorize_listing(context, permission, &scope, online).await?;
     let cursor = (request.from_start || !request.cursor.is_empty()).then_some(request.cursor);
     let page = context
         .node
@@ -128,7 +131,13 @@ pub async fn list_uploads(
     request: v1::ListUploadsRequest,
 ) -> Result<Authorized<v1::ListUploadsResponse>, Error> {
     let scope = parse_bucket_scope(&request.scope)?;
-    let permit = authorize_listing(context, Method::ListUploads.permission(), &scope).await?;
+    let permit = authorize_listing(
+        context,
+        Method::ListUploads.permission(),
+        &scope,
+        std::future::ready(Ok(())),
+    )
+    .await?;
     let page = context
         .node
         .scan(move |view| Ok(listing::uploads(view, &scope, &request)?))
@@ -184,13 +193,16 @@ pub fn encrypt_secret(
     ))
 }
 
+/// `online` fails if the listing needs content that is still nearline.
 async fn authorize_listing(
     context: &RequestContext<'_>,
     permission: Permission,
     scope: &ObjectScope,
+    online: impl Future<Output = Result<(), Error>>,
 ) -> Result<Permit, Error> {
     context.node.wait_for_commits().await?;
     let permit = context.require(permission, Some(scope)).await?;
+    online.await?;
     if buckets::find(context.node.view()?.as_ref(), scope)?.is_none() {
         return Err(rejection_to_error(&Rejection::NotFound(format!("bucket {scope}"))).into());
     }

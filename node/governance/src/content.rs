@@ -25,7 +25,7 @@ use crate::{
     context::{Authorized, RequestContext},
     emergency::{EmergencyScope, study_uid_of},
     error::{Error, denied},
-    patients, review, search_keys, search_terms, study_view,
+    nearline, patients, review, search_keys, search_terms, study_view,
 };
 
 /// Authorizes a lookup, listing or search, passes it to the service, and records the result in the
@@ -88,12 +88,20 @@ pub async fn read(
                 .await?;
         }
     }
+    Box::pin(nearline::check_request(context, &request, &scope)).await?;
+    let find_level = match &request {
+        Request::Find(find) => Some(find.level),
+        _ => None,
+    };
     let mut reply = match request {
         Request::Find(find) if emergency_scope.is_none() => {
             Box::pin(search_keys::search(context, find)).await?
         }
         request => context.call_service(request).await?,
     };
+    if let (Reply::Find(page), Some(level)) = (&mut reply, find_level) {
+        Box::pin(nearline::mark_results(context, &scope.tenant, level, page)).await?;
+    }
     if let Some(emergency) = emergency_scope {
         reply = Box::pin(emergency.filter(context.node, reply)).await?;
     }
@@ -146,6 +154,7 @@ pub async fn get_study_view(
         }
     }
     let permit = context.require(permission, Some(&scope)).await?;
+    nearline::require_online(context, [&scope]).await?;
     // With emergency access, only the listing shows whether any instance is disclosed.
     let records_read = request.precedes_read
         && emergency_scope.is_none()

@@ -15,7 +15,7 @@ use crate::{
     jobs::{self, runner::StudyEditor},
     key_rotation,
     local::{GovernanceParts, LocalNode},
-    maintenance, protection, review, usage,
+    maintenance, nearline, protection, review, usage,
 };
 
 /// Access control, auditing and retention on one node. Serve requests through
@@ -99,6 +99,7 @@ impl Governance {
                     .chain(usage::warnings(&self.node)?)
                     .chain(jobs::status::warnings(&self.node)?)
                     .chain(review::warning(view.as_ref())?)
+                    .chain(nearline::warning(view.as_ref())?)
                     .collect(),
             )
         };

@@ -38,8 +38,8 @@ use crate::{
     governance::Governance,
     identity, isolated, jobs, key_rotation,
     local::LocalNode,
-    members, patients, proposals, protection, quarantine, retention, review, shard_access, share,
-    usage, weak_settings,
+    members, nearline, patients, proposals, protection, quarantine, retention, review,
+    shard_access, share, usage, weak_settings,
 };
 
 /// How long a shard read waits for a leader to confirm the policy. The reader can use other shards,
@@ -476,6 +476,9 @@ async fn dispatch(
         Request::ListConflicts(request) => Box::pin(conflicts::list_conflicts(context, *request))
             .await?
             .into_reply(Reply::ListConflicts),
+        Request::ListNearline(_) => Box::pin(nearline::list(context))
+            .await?
+            .into_reply(Reply::ListNearline),
         Request::ListReviewItems(request) => Box::pin(review::list_items(context, *request))
             .await?
             .into_reply(Reply::ListReviewItems),

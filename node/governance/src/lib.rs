@@ -48,6 +48,7 @@ mod key_rotation;
 mod local;
 mod maintenance;
 mod members;
+mod nearline;
 mod node_removal;
 mod patients;
 mod proposals;

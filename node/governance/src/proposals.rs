@@ -37,7 +37,7 @@ use crate::{
     assessment,
     context::{RequestContext, stamp_source},
     error::{Error, denied},
-    key_rotation, node_removal, root_key, rules,
+    key_rotation, nearline, node_removal, root_key, rules,
 };
 
 /// How long the response to a command that withdraws instances is delayed, so that every lease on an
@@ -145,6 +145,9 @@ async fn authorize_and_submit(
     }
     let commands: Vec<&Command> = proposal.iter().collect();
     require_permissions(context, &commands).await?;
+    for command in commands {
+        Box::pin(nearline::check_command(context, command)).await?;
+    }
     key_rotation::check_commits(context.node, &proposal)?;
     proposal.forbids_replacement |= !may_replace_content(context, &proposal);
     proposal.origin.principal = context.requester.principal.clone();

@@ -201,9 +201,14 @@ async fn authorize_write(
 
 fn may_send_shards(node: &LocalNode, caller: &Principal) -> bool {
     !matches!(caller, Principal::Operator(_))
-        || node.view().is_ok_and(
-            |view| matches!(state::recovery(view.as_ref()), Ok(Some(recovery)) if !recovery.ended),
-        )
+        || node.view().is_ok_and(|view| {
+            state::recovery(view.as_ref())
+                .ok()
+                .flatten()
+                .is_some_and(|recovery| {
+                    recovery.nearline > 0 && recovery.operator == caller.to_string()
+                })
+        })
 }
 
 fn has_permission(

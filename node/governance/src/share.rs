@@ -50,7 +50,7 @@ use crate::{
     error::{Error, denied},
     failures,
     local::LocalNode,
-    review, study_view,
+    nearline, review, study_view,
 };
 
 /// The maximum number of shares in one page. Listing a share requires reading its study.
@@ -375,6 +375,7 @@ impl ShareAccess<'_> {
         if !is_in_scope || request.as_of().is_some() {
             return Err(self.deny(action, "not valid for this request").await);
         }
+        nearline::require_online(&self.context, [study]).await?;
         match request {
             // The audit record was written for the preceding lookup. The study is not checked
             // again, because a node that stores shards may not have the keys.

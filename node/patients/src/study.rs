@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 use pacsvault_catalog::{
     history::{self, ClassifiedGroup},
-    objects, patients, rejections, studies,
+    nearline, objects, patients, rejections, studies,
 };
 use pacsvault_dicom::{
     Demographics, Patient, PatientId, attribute_value,
@@ -21,6 +21,7 @@ use pacsvault_model::{
     documents::{correction_key, is_correction},
     ids::{ObjectScope, Uid, WallMillis},
     study_view::StudyView,
+    wire::{parse_text, v1},
 };
 
 use crate::{Error, registry::Registry};
@@ -62,6 +63,9 @@ pub struct Study<'a> {
     pub uid: &'a Uid,
     pub view: StudyView,
     as_of: Option<WallMillis>,
+    /// The description of a study whose content is still in a backup. It replaces the instances, the
+    /// correction and the rejections.
+    nearline: Option<v1::NearlineRecord>,
     /// The result of [`Study::scan`].
     scanned: OnceCell<Vec<ClassifiedGroup<Treatment>>>,
 }
@@ -93,9 +97,10 @@ impl<'a> Study<'a> {
         registry: Registry<'a>,
         uid: &'a Uid,
     ) -> Result<Vec<GroupAttributes>, Error> {
-        let mut study = Self::unchanged(registry, uid, None);
+        let mut study = Self::unchanged(registry, uid, None)?;
         study.load_correction()?;
-        let stored = studies::series_groups(registry.view, registry.tenant, uid)?;
+        let mut stored = studies::series_groups(registry.view, registry.tenant, uid)?;
+        stored.extend(study.nearline_groups()?.into_iter().map(|each| each.group));
         let groups = [true, false].into_iter().flat_map(|is_named| {
             let stored = stored.iter().cloned();
             stored.map(move |stored| Group { stored, is_named })
@@ -111,6 +116,9 @@ impl<'a> Study<'a> {
     }
 
     fn load_correction(&mut self) -> Result<(), Error> {
+        if self.nearline.is_some() {
+            return Ok(());
+        }
         let Registry {
             view,
             keyring,
@@ -209,19 +217,47 @@ impl<'a> Study<'a> {
         uid: &'a Uid,
         as_of: Option<WallMillis>,
     ) -> Result<Self, Error> {
-        let mut study = Self::unchanged(registry, uid, as_of);
+        let mut study = Self::unchanged(registry, uid, as_of)?;
         study.view.hidden = rejections::hidden_instances(registry.view, &study.scope(), as_of)?;
         Ok(study)
     }
 
-    fn unchanged(registry: Registry<'a>, uid: &'a Uid, as_of: Option<WallMillis>) -> Self {
-        Self {
+    fn unchanged(
+        registry: Registry<'a>,
+        uid: &'a Uid,
+        as_of: Option<WallMillis>,
+    ) -> Result<Self, Error> {
+        let scope = ObjectScope::for_study(registry.tenant, uid.clone());
+        Ok(Self {
             registry,
             uid,
             view: StudyView::default(),
             as_of,
+            nearline: nearline::record(registry.view, &scope)?,
             scanned: OnceCell::new(),
-        }
+        })
+    }
+
+    /// Returns the groups of a nearline study, including those without current instances.
+    fn nearline_groups(&self) -> Result<Vec<ClassifiedGroup<Treatment>>, Error> {
+        let groups = self.nearline.iter().flat_map(|record| &record.groups);
+        let classify = |group: &v1::nearline_record::Group| {
+            Ok(ClassifiedGroup {
+                class: Treatment {
+                    is_named: true,
+                    is_hidden: group.is_hidden,
+                },
+                group: SeriesGroup {
+                    series: parse_text("series", &group.series)?,
+                    instances: group.instances,
+                    size_bytes: group.size_bytes,
+                    study_attributes: group.study_attributes.clone(),
+                    series_attributes: group.series_attributes.clone(),
+                },
+                first_stored: WallMillis(group.first_stored_millis),
+            })
+        };
+        groups.map(classify).collect()
     }
 
     pub fn scope(&self) -> ObjectScope {
@@ -239,7 +275,11 @@ impl<'a> Study<'a> {
 
     /// Returns the groups of the instances that `is_included` selects, starting with the named ones.
     fn groups(&self, is_included: impl Fn(Treatment) -> bool) -> Result<Vec<Group>, Error> {
-        if self.as_of.is_none() && self.view.hidden.is_empty() && self.view.correction.is_empty() {
+        if self.as_of.is_none()
+            && self.nearline.is_none()
+            && self.view.hidden.is_empty()
+            && self.view.correction.is_empty()
+        {
             let Registry { view, tenant, .. } = self.registry;
             let stored = studies::series_groups(view, tenant, self.uid)?.into_iter();
             let is_named = true;
@@ -258,6 +298,11 @@ impl<'a> Study<'a> {
     fn scan(&self) -> Result<&[ClassifiedGroup<Treatment>], Error> {
         if let Some(groups) = self.scanned.get() {
             return Ok(groups);
+        }
+        if self.nearline.is_some() {
+            let mut groups = self.nearline_groups()?;
+            groups.retain(|each| each.group.instances > 0);
+            return Ok(self.scanned.get_or_init(|| groups));
         }
         let classify = |uid: &Uid| Treatment {
             is_named: names_instance(&self.view.correction, uid.as_str()),
@@ -321,6 +366,13 @@ impl<'a> Study<'a> {
     /// Fails if the catalog cannot be read or a key is missing.
     pub fn all_attributes(&self) -> Result<Vec<GroupAttributes>, Error> {
         let mut all = Vec::new();
+        if self.nearline.is_some() {
+            let stored = self.nearline_groups()?.into_iter().map(|each| each.group);
+            let is_named = true;
+            return self.decrypt_groups(&Vec::from_iter(
+                stored.map(|stored| Group { stored, is_named }),
+            ));
+        }
         if !self.view.correction.is_empty() {
             all = self.decrypt_groups(&self.groups(|treatment| !treatment.is_named)?)?;
         }

@@ -28,8 +28,8 @@ const STUDIES_PER_BATCH: usize = 512;
 /// adds an audit entry, which would otherwise make every node write and discard its readers' caches.
 const ENTRIES_PER_IDLE_CHECKPOINT: u64 = 256;
 
-/// Writes all studies that changed after the log entry `from` to the database, and returns
-/// `applied`. `view` must include the entry `applied`. Without `from`, this performs the initial
+/// Writes all studies that changed after the log entry `from` to the database, and returns the last
+/// entry that it then includes. `view` must include the entry `applied`. Without `from`, this performs the initial
 /// load.
 ///
 /// # Errors
@@ -68,7 +68,9 @@ pub fn catch_up(
             .write(&studies, is_last_batch.then_some(&checkpoint))
             .map_err(|error| error.to_string())?;
         if is_last_batch {
-            return Ok(applied);
+            // The view advances during a long round, and the next one need not repeat what was read.
+            let last = changed.last().or(cursor.as_ref());
+            return Ok(last.map_or(applied, |last| applied.max(LogIndex(last.index.0 - 1))));
         }
         cursor = changed.pop();
     }

@@ -6,13 +6,13 @@ use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
 };
 
-use pacsvault_catalog::{objects::list, studies};
+use pacsvault_catalog::{nearline, objects::list, studies};
 use pacsvault_consensus::Replica;
 use pacsvault_dicom::{COMPUTED, Level, Patient, query::Condition, tags, transfer_syntax};
 use pacsvault_keys::Keys;
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
-    ids::Uid,
+    ids::{ObjectScope, Uid},
     study_view::StudyView,
 };
 use pacsvault_patients::{registry::Registry, study::Study};
@@ -269,14 +269,19 @@ impl SearchContext<'_> {
                 let Some((study, uid)) = query::study_and_series_uids(&row) else {
                     continue;
                 };
-                let Some(scope) = study
-                    .parse()
-                    .ok()
-                    .zip(uid.parse().ok())
-                    .map(|(study, series)| ListScope::Series(study, series))
-                else {
+                let (Ok(study), Ok(series)) = (study.parse::<Uid>(), uid.parse()) else {
                     continue;
                 };
+                let study_scope = ObjectScope::for_study(&self.request.tenant, study.clone());
+                if nearline::is_nearline(view.as_ref(), &study_scope).map_err(from_catalog_error)? {
+                    // A row that has only a study UID makes the guard wait for that study.
+                    page.rows = vec![vec![Attribute {
+                        tag: tags::STUDY_INSTANCE_UID,
+                        value: study.to_string(),
+                    }]];
+                    return Ok(page);
+                }
+                let scope = ListScope::Series(study, series);
                 loop {
                     // List no more instances than fit, so that the catalog's token points exactly
                     // at the end of a full page.

@@ -1,7 +1,8 @@
 //! The table of contents of a snapshot, with one row per study or bucket.
 //!
 //! A backup uses it to detect changes, and a restore test uses it to find the oldest and the
-//! largest study. Neither has to open a part to do so.
+//! largest study. A disaster recovery lists the studies from it. None of them has to open a part to
+//! do so.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     manifest::{Manifest, Part},
-    metadata::{self, Placement, RetentionDate, SnapshotFiles},
+    metadata::{self, InstanceGroup, Placement, RetentionDate, SnapshotFiles},
     parallel,
     table::Table,
 };
@@ -39,6 +40,7 @@ pub struct ContentsEntry {
     pub size_bytes: u64,
     /// The time at which the first version was stored, in milliseconds since the Unix epoch.
     pub first_stored_millis: u64,
+    pub highest_version: u32,
     /// Whether the snapshot contains all files of the study or bucket.
     pub complete: bool,
     /// The listing at the time of the backup.
@@ -51,6 +53,15 @@ pub struct ContentsEntry {
     pub retention: Vec<RetentionDate>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placement: Option<Placement>,
+    /// The searchable attributes of a study.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub groups: Vec<InstanceGroup>,
+    /// The SOP Instance UIDs that a rejection hides.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub hidden: BTreeSet<String>,
+    /// Whether the cluster was still waiting for the content from a disaster recovery.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub nearline: bool,
 }
 
 /// The cluster's listing of a study or bucket. If the listing is unchanged, the content is
@@ -82,12 +93,21 @@ impl ContentsEntry {
             objects: 0,
             size_bytes: 0,
             first_stored_millis: 0,
+            highest_version: 0,
             complete: false,
             listing,
             change_cursor: String::new(),
             retention: Vec::new(),
             placement: None,
+            groups: Vec::new(),
+            hidden: BTreeSet::new(),
+            nearline: false,
         }
+    }
+
+    /// Returns whether the cluster has content that the snapshot lacks.
+    pub(crate) fn needs_saving(&self) -> bool {
+        !self.complete && !self.nearline
     }
 
     /// Returns the pinned or the cold profile of a study.

@@ -7,7 +7,10 @@
 //! - A full comparison starts with empty tables and parts, so nothing remains of a study that the
 //!   cluster has forgotten.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use pacsvault_model::{
@@ -216,8 +219,15 @@ impl Draft {
             // Moving a study changes the profiles in its metadata, but not its listing.
             let old_profile = entry.assigned_profile().cloned();
             entry.placement = change.placement.and_then(Placement::from_record);
-            entry.complete &=
-                entry.listing == listing && entry.assigned_profile() == old_profile.as_ref();
+            let hidden = BTreeSet::from_iter(change.hidden_instances);
+            let is_unchanged = entry.listing == listing
+                && entry.hidden == hidden
+                && entry.assigned_profile() == old_profile.as_ref()
+                && !entry.nearline;
+            // The cluster cannot list nearline content, so the snapshot keeps the copy that it has.
+            entry.complete &= is_unchanged || change.is_nearline;
+            entry.nearline = change.is_nearline;
+            entry.hidden = hidden;
             entry.listing = listing;
             entry.retention = change.dates.into_iter().map(RetentionDate::from).collect();
             self.manifest.pending += u64::from(!entry.complete && !was_pending);
@@ -226,7 +236,7 @@ impl Draft {
         for (scope, entry) in entries {
             self.edits
                 .set(Table::Contents, &contents::shard_of(&scope), &entry, true);
-            if !entry.complete {
+            if entry.needs_saving() {
                 self.queue.insert(scope, entry);
             }
         }
@@ -246,7 +256,7 @@ impl Draft {
             let entries: Vec<ContentsEntry> = Table::Contents
                 .read(&tables, &shard)
                 .map_err(Error::corrupt)?;
-            let incomplete = entries.into_iter().filter(|entry| !entry.complete);
+            let incomplete = entries.into_iter().filter(ContentsEntry::needs_saving);
             self.queue
                 .extend(incomplete.map(|entry| (entry.scope.clone(), entry)));
             *last_shard = shard;

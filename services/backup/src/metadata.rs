@@ -28,6 +28,7 @@ mod files;
 pub mod groups;
 mod identity;
 mod json;
+mod summary;
 
 use std::{
     cmp::Ordering,
@@ -41,7 +42,7 @@ use std::{
 use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_client::Client;
 use pacsvault_model::{
-    catalog::{CommittedVersion, buckets::RESERVED_PREFIX},
+    catalog::{CommittedVersion, buckets::RESERVED_PREFIX, command::Attribute},
     documents::{DELETE_MARKER, is_disposable},
     ids::{self, Digest, ObjectKey, ObjectLocation, ObjectScope, StudyItem, Uid, VersionNumber},
     wire::v1,
@@ -60,12 +61,14 @@ pub use self::{
     files::{CatalogFile, SnapshotFiles, read_json},
     identity::IdentityPage,
     json::{FORMAT_VERSION, to_wall_millis},
+    summary::InstanceGroup,
 };
 pub(crate) use self::{
     catalog::{export_catalog, fetch_overview},
     files::invalid_data,
     identity::IdentityRow,
     json::{pretty_json, text},
+    summary::summarize,
 };
 
 /// The name of the file that contains a [`Collection`], in the collection's [`scope_dir`].
@@ -185,6 +188,7 @@ impl Collection {
                 objects: u64::from(!version.is_delete_marker()),
                 size_bytes: version.size_bytes,
                 first_stored_millis: to_wall_millis(version.time).0,
+                highest_version: version.version,
             })
             .chain(self.groups.values().copied())
             .reduce(groups::Totals::merge)
@@ -225,11 +229,7 @@ impl Version {
                 on_behalf_of: origin.on_behalf_of.clone(),
                 request_id: origin.request.to_string(),
             },
-            attributes: committed
-                .attributes()
-                .iter()
-                .map(|attribute| (format!("{:08X}", attribute.tag), attribute.value.clone()))
-                .collect(),
+            attributes: attributes_to_json(committed.attributes()),
             settings: (committed.settings != v1::VersionSettings::default())
                 .then(|| VersionSettings::from_record(&committed.settings)),
         })
@@ -244,6 +244,21 @@ impl Version {
     pub(crate) fn walk_order(&self, other: &Self) -> Ordering {
         self.path.split('/').cmp(other.path.split('/'))
     }
+}
+
+fn attributes_to_json(attributes: &[Attribute]) -> BTreeMap<String, String> {
+    let entry = |attribute: &Attribute| (format!("{:08X}", attribute.tag), attribute.value.clone());
+    attributes.iter().map(entry).collect()
+}
+
+pub(crate) fn attributes_from_json(attributes: &BTreeMap<String, String>) -> Vec<Attribute> {
+    let attribute = |(tag, value): (&String, &String)| {
+        Some(Attribute {
+            tag: u32::from_str_radix(tag, 16).ok()?,
+            value: value.clone(),
+        })
+    };
+    attributes.iter().filter_map(attribute).collect()
 }
 
 /// Fetches the current metadata of a study or bucket from the cluster. The result has no versions

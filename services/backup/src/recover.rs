@@ -1,22 +1,22 @@
 //! Copies a snapshot back into a cluster.
 //!
-//! [`DisasterRecovery`] restores an entire snapshot into an empty cluster. [`Copier`] writes the
-//! content, and can also restore selected studies or buckets into a cluster that is in use.
+//! [`DisasterRecovery`] restores an entire snapshot into an empty cluster. It restores the rules and the
+//! list of studies, opens the cluster, and then copies the content. [`Copier`] restores selected studies
+//! or buckets into a cluster that is in use.
 //!
 //! # Invariants
 //!
 //! - No state is kept locally. Each step inspects the cluster, so repeating a call after a crash
 //!   resumes the recovery.
-//! - The audit log, legal holds, retention dates, merges and rejections are restored before any
-//!   content. The original policy is restored last, and that step opens the cluster to clients.
-//! - The tables and the audit log are read one file at a time, and the content one part at a time.
-//! - If content is missing, the caller must finish the recovery only after the operator has
-//!   confirmed the loss.
+//! - The original policy is restored after all other rules, and that step opens the cluster to clients.
+//! - Until then, only the root of the repository is read.
 
 mod bucket;
 mod budget;
 mod content;
+mod copy_job;
 mod identity;
+mod object_index;
 mod proposal;
 mod read;
 mod storage;
@@ -25,6 +25,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     sync::Arc,
+    time::{Duration, Instant},
 };
 
 use base64::{Engine, prelude::BASE64_STANDARD};
@@ -51,17 +52,18 @@ use pacsvault_model::{
         v1::{self, host_command::Kind},
     },
 };
-use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
+use pacsvault_ports::peer::{Class, ErrorCode, Find, FindLevel, Freshness, RequestError};
 use tokio::sync::mpsc;
 
 pub(crate) use self::content::rehearse;
 pub use self::{
-    content::{Copier, CopyTotals, CorruptFile, Selection},
+    content::{Copier, CopyOptions, CopyTotals, CorruptFile},
     identity::{IdentityRecovery, IdentityTotals},
     storage::{Space, StoragePlan},
 };
 use self::{
-    proposal::propose,
+    copy_job::CopyJob,
+    proposal::{RETRY_DELAY, is_transient, propose},
     read::{corrupt, load_json, read_blocking, read_table},
 };
 use crate::{
@@ -72,16 +74,21 @@ use crate::{
     table::Table,
 };
 
-/// The size at which a batch of audit records is proposed. Batches are limited so that other Raft
+/// The time after which the recovery stops waiting for a study that cannot be assessed.
+const ASSESSMENT_TIMEOUT: Duration = Duration::from_secs(30);
+const ASSESSMENT_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The size at which a batch of audit records or studies is proposed. Batches are limited so that other Raft
 /// log entries can be committed between them.
-const AUDIT_BATCH_BYTES: usize = 1 << 20;
+const BATCH_BYTES: usize = 1 << 20;
 
 /// The progress of a cluster's recovery from a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RecoveryState {
     NotStarted,
-    /// An earlier run started the recovery but did not finish it.
-    InProgress,
+    /// An earlier run started the recovery, but did not open the cluster.
+    Closed,
+    /// The cluster is open, and content of this size in bytes is still nearline.
+    Copying(u64),
     Finished,
 }
 
@@ -308,6 +315,10 @@ impl DisasterRecovery {
                 && !matches!(subject(host), Some(Principal::Node(_)))
                 && !overview.hosts.iter().any(is_bound)
         });
+        let operator = overview
+            .recovery
+            .as_ref()
+            .map(|state| state.operator.clone());
         let began_as_rehearsal = overview.recovery.as_ref().map(|state| state.is_rehearsal);
         let (state, restored_records) = Self::state_of(overview, audit_root)?;
         if is_rehearsal && began_as_rehearsal == Some(false) {
@@ -338,6 +349,13 @@ impl DisasterRecovery {
             .principal()
             .map(|principal| principal.to_string())
             .unwrap_or_default();
+        if let Some(operator) = operator.filter(|operator| *operator != principal)
+            && state != RecoveryState::Finished
+        {
+            return Err(recovery_rejected(format!(
+                "cannot continue the recovery as {principal}: only {operator}, who started it, can"
+            )));
+        }
         if policy.is_blocked(&principal) {
             return Err(recovery_rejected(format!(
                 "cannot recover as {principal}: the policy in the backup blocks this identity; \
@@ -368,14 +386,19 @@ impl DisasterRecovery {
         })
     }
 
-    /// Returns the content to copy between [`Self::begin`] and [`Self::finish`]. It is valid for one
-    /// copy, so make a new plan after a failure.
-    pub fn selection(&self) -> Selection<'_> {
-        Selection::All {
-            parts: &self.parts,
-            erased: &self.erased,
-            is_cluster_empty: self.state == RecoveryState::NotStarted,
-        }
+    /// Copies the content into the open cluster, until only unreadable studies and buckets remain.
+    /// `on_unreadable` receives each unreadable file at once. With [`CopyOptions::skip_corrupt`], what an
+    /// earlier run could not read is given up.
+    ///
+    /// # Errors
+    /// Fails if the cluster denies access. Transient errors are retried without a limit.
+    pub async fn copy(
+        &self,
+        options: CopyOptions<'_>,
+        on_unreadable: impl Fn(&CorruptFile),
+    ) -> Result<CopyTotals, Error> {
+        let job = CopyJob::new(&self.client, &self.snapshot, &self.parts, options);
+        job.run(on_unreadable).await
     }
 
     /// Returns the progress of the recovery that `audit_root` identifies, and the number of audit
@@ -387,18 +410,20 @@ impl DisasterRecovery {
     ) -> Result<(RecoveryState, u64), Error> {
         match overview.recovery {
             Some(recovery) if recovery.root == audit_root.0[..] => {
-                let state = if recovery.ended {
-                    RecoveryState::Finished
-                } else {
-                    RecoveryState::InProgress
+                let state = match (recovery.ended, recovery.nearline) {
+                    (false, _) => RecoveryState::Closed,
+                    (true, 1..) => RecoveryState::Copying(recovery.nearline_bytes),
+                    (true, 0) => RecoveryState::Finished,
                 };
                 Ok((state, recovery.inherited))
             }
-            Some(recovery) if !recovery.ended => Err(recovery_rejected(format!(
-                "this cluster is already being recovered from another snapshot, whose audit log \
+            Some(recovery) if !recovery.ended || recovery.nearline > 0 => {
+                Err(recovery_rejected(format!(
+                    "this cluster is already being recovered from another snapshot, whose audit log \
                  has {} records; resume with that snapshot, or wipe the nodes and start again",
-                recovery.records
-            ))),
+                    recovery.records
+                )))
+            }
             None if overview.tenants.is_empty() => Ok((RecoveryState::NotStarted, 0)),
             _ => Err(recovery_rejected(
                 "cannot run a disaster recovery: this cluster has already stored data; select \
@@ -448,19 +473,44 @@ impl DisasterRecovery {
         .await
     }
 
-    /// Closes the cluster to other clients, and restores everything that must precede the content.
+    /// Restores everything except for the content, and opens the cluster with the original policy.
+    /// `snapshot_id` is empty for a restored directory. `on_progress` receives the number of audit
+    /// records, studies and buckets that have been restored so far.
     ///
-    /// `on_progress` receives the number of audit records restored so far.
+    /// Returns the key and the problem of each setting that was omitted because it names a site or a
+    /// profile that this cluster lacks.
     ///
     /// # Errors
     /// Fails if the snapshot is corrupt, or if the cluster rejects a step.
-    pub async fn begin(&self, on_progress: impl Fn(u64)) -> Result<(), Error> {
+    pub async fn open(
+        &self,
+        snapshot_id: &str,
+        on_progress: impl Fn(u64),
+    ) -> Result<Vec<(String, String)>, Error> {
+        self.restore_rules(snapshot_id, &on_progress).await?;
+        self.list_contents(|count| on_progress(self.audit_records + count))
+            .await?;
+        let omitted = self.restore_settings().await?;
+        self.wait_for_assessments().await?;
+        self.wait_for_search().await?;
+        self.apply_steps([RecoveryStep::End(self.policy.clone())])
+            .await?;
+        Ok(omitted)
+    }
+
+    /// Closes the cluster to other clients, and restores everything that must precede the studies.
+    async fn restore_rules(
+        &self,
+        snapshot_id: &str,
+        on_progress: impl Fn(u64),
+    ) -> Result<(), Error> {
         let revoked = self.policy.message().blocked.clone();
         self.apply_steps([RecoveryStep::Begin {
             records: self.audit_records,
             root: self.audit_root,
             blocked: revoked,
             is_rehearsal: self.is_rehearsal,
+            snapshot: snapshot_id.to_owned(),
         }])
         .await?;
         let mut segments = audit_segments(&self.snapshot).await?;
@@ -476,16 +526,6 @@ impl DisasterRecovery {
         };
         self.apply_steps(self.holds.iter().cloned().map(to_hold_step))
             .await?;
-        self.restore_for_each_study(|entry| {
-            let to_record = |date: metadata::RetentionDate| v1::RetentionDate {
-                rule: date.rule,
-                until_millis: metadata::to_wall_millis(date.until).0,
-                if_latest: date.if_latest,
-            };
-            let dates = Vec::from_iter(entry.retention.into_iter().map(to_record));
-            (!dates.is_empty()).then_some(RecoveryStep::Dates(entry.scope, dates))
-        })
-        .await?;
         let mut files = read_table(&self.snapshot, Table::Identity).await?;
         while let Some(pages) = files.try_next().await? {
             for step in self.identity.steps(pages) {
@@ -506,22 +546,103 @@ impl DisasterRecovery {
         Ok(())
     }
 
-    async fn restore_for_each_study(
-        &self,
-        to_step: impl Fn(ContentsEntry) -> Option<RecoveryStep>,
-    ) -> Result<(), Error> {
+    /// Lists the studies and buckets as nearline, and restores their retention dates and placements.
+    async fn list_contents(&self, on_progress: impl Fn(u64)) -> Result<(), Error> {
+        let keyring = self.client.coordinator().keyring()?;
+        let to_record = |date: metadata::RetentionDate| v1::RetentionDate {
+            rule: date.rule,
+            until_millis: metadata::to_wall_millis(date.until).0,
+            if_latest: date.if_latest,
+        };
         let mut steps = Vec::new();
+        let mut batch_bytes = 0;
+        let mut count = 0;
         let mut files = read_table::<ContentsEntry>(&self.snapshot, Table::Contents).await?;
         while let Some(entries) = files.try_next().await? {
-            let restored = entries
+            for entry in entries
                 .into_iter()
-                .filter(|entry| !self.erased.contains(&entry.scope));
-            steps.extend(restored.filter_map(&to_step));
-            if steps.len() >= COMMANDS_PER_ENTRY_MAX {
-                self.apply_steps(std::mem::take(&mut steps)).await?;
+                .filter(|entry| !self.erased.contains(&entry.scope))
+            {
+                let scope = entry.scope;
+                if !entry.retention.is_empty() {
+                    let dates = entry.retention.into_iter().map(to_record).collect();
+                    steps.push(RecoveryStep::Dates(scope.clone(), dates));
+                }
+                if let Some(placement) = entry.placement {
+                    steps.push(RecoveryStep::Placement(
+                        scope.clone(),
+                        placement.into_record(),
+                    ));
+                }
+                if entry.saved {
+                    let groups = entry.groups.iter();
+                    let record = v1::NearlineRecord {
+                        part: entry.part,
+                        objects: entry.listing.objects,
+                        size_bytes: entry.listing.size_bytes,
+                        stored_millis: entry.first_stored_millis,
+                        highest_version: entry.highest_version,
+                        groups: groups
+                            .filter_map(|group| group.encrypt(&keyring, &scope))
+                            .collect(),
+                        ..v1::NearlineRecord::default()
+                    };
+                    for group in &record.groups {
+                        batch_bytes += group.study_attributes.len() + group.series_attributes.len();
+                    }
+                    steps.push(RecoveryStep::Nearline(scope, record));
+                    count += 1;
+                }
+                if steps.len() >= COMMANDS_PER_ENTRY_MAX || batch_bytes >= BATCH_BYTES {
+                    self.apply_steps(std::mem::take(&mut steps)).await?;
+                    batch_bytes = 0;
+                    on_progress(count);
+                }
             }
         }
         Ok(self.apply_steps(steps).await?)
+    }
+
+    /// Waits until the patients and the conflicts of the studies are known. Clients would otherwise see
+    /// a study without its warning.
+    async fn wait_for_assessments(&self) -> Result<(), Error> {
+        let mut first = (String::new(), Instant::now());
+        loop {
+            let next = self
+                .client
+                .call(v1::ListNearlineRequest {})
+                .await?
+                .next_unassessed;
+            if next != first.0 {
+                first = (next, Instant::now());
+            }
+            if first.0.is_empty() || first.1.elapsed() >= ASSESSMENT_TIMEOUT {
+                return Ok(());
+            }
+            self.client.env().sleep(ASSESSMENT_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits until a node has indexed the studies. Searches would otherwise fail in an open cluster.
+    async fn wait_for_search(&self) -> Result<(), Error> {
+        let find = Find {
+            tenant: self.client.config().tenant.clone(),
+            level: FindLevel::Study,
+            filters: Vec::new(),
+            fuzzy: false,
+            order: None,
+            skip_rows: 0,
+            page_token: Vec::new(),
+            page_size: 1,
+            count: false,
+            freshness: Freshness::Linearizable,
+        };
+        loop {
+            match self.client.search(find.clone()).await {
+                Err(error) if is_transient(&error) => self.client.env().sleep(RETRY_DELAY).await,
+                result => return Ok(result.map(drop)?),
+            }
+        }
     }
 
     async fn restore_audit_segment(
@@ -551,7 +672,7 @@ impl DisasterRecovery {
             let reason = Bytes::from(reason.unwrap_or_default());
             batch_bytes += line.len() + reason.len();
             batch.push((line.to_owned(), reason));
-            if batch_bytes >= AUDIT_BATCH_BYTES || lines.peek().is_none() {
+            if batch_bytes >= BATCH_BYTES || lines.peek().is_none() {
                 self.apply_steps([RecoveryStep::Log(std::mem::take(&mut batch))])
                     .await?;
                 batch_bytes = 0;
@@ -561,13 +682,9 @@ impl DisasterRecovery {
         Ok(())
     }
 
-    /// Reserves the numbers of deleted versions, restores the tiers, the bucket settings, the
-    /// configuration and the enrollments, and opens the cluster with the original policy. Returns the key and the problem of each setting
-    /// that was omitted because it names a site or a profile that this cluster lacks.
-    ///
-    /// # Errors
-    /// Fails if the snapshot is corrupt, or if the cluster rejects a step.
-    pub async fn finish(&self) -> Result<Vec<(String, String)>, Error> {
+    /// Reserves the numbers of deleted versions, and restores the bucket settings, the configuration and
+    /// the enrollments. Returns the settings that were omitted.
+    async fn restore_settings(&self) -> Result<Vec<(String, String)>, Error> {
         let mut segments = audit_segments(&self.snapshot).await?;
         while let Some((_, lines)) = segments.recv().await.transpose()? {
             self.apply_steps(
@@ -577,16 +694,7 @@ impl DisasterRecovery {
             )
             .await?;
         }
-        self.restore_for_each_study(|entry| {
-            Some(RecoveryStep::Placement(
-                entry.scope,
-                entry.placement?.into_record(),
-            ))
-        })
-        .await?;
-        // Buckets are configured after the content is restored, so that their default retention
-        // does not apply to restored versions. Batches are small because each bucket can have 512
-        // KiB of settings.
+        // Batches are small because each bucket can have 512 KiB of settings.
         for batch in self.cluster.buckets.chunks(8) {
             self.apply_steps(
                 batch
@@ -606,8 +714,6 @@ impl DisasterRecovery {
         // The policy grants roles to names, which a replaced key would otherwise have again.
         let admit = |host: &v1::Host| GovernanceCommand::Host(Kind::Admit(host.clone()));
         propose(&self.client, self.hosts.iter().map(admit)).await?;
-        self.apply_steps([RecoveryStep::End(self.policy.clone())])
-            .await?;
         Ok(omitted)
     }
 }

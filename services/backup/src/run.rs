@@ -99,13 +99,17 @@ impl Repository {
             tenants: tenants.iter().map(Tenant::to_string).collect(),
             ..SnapshotInfo::default()
         };
+        let recovery = overview.recovery.unwrap_or_default();
+        if options.force && recovery.nearline > 0 {
+            let text = "cannot read all data again until the disaster recovery has copied it";
+            return Err(Error::Repository(text.to_owned()));
+        }
         let mut entries = self.snapshots()?;
         let is_own = |entry: &SnapshotEntry| {
             let other = entry.info.as_ref();
             other.is_some_and(|other| other.incarnation == info.incarnation)
         };
-        if overview.recovery.is_some_and(|state| state.is_rehearsal) && !entries.iter().all(is_own)
-        {
+        if recovery.is_rehearsal && !entries.iter().all(is_own) {
             let text = "cannot back up to this repository: the cluster is a rehearsal, and the \
                         repository has snapshots of another cluster; create a separate repository \
                         with `pacsvault backup init`";
@@ -114,11 +118,18 @@ impl Repository {
         progress
             .is_append_only
             .store(self.root.denies_deletion(), Relaxed);
-        let mut draft = Draft::new(
-            self.root.open_indexed()?,
-            &parent_candidates(&entries, &info),
-            options.part_blobs_max,
-        );
+        let mut parents = parent_candidates(&entries, &info);
+        // Only the snapshot that is being recovered has the content that is still nearline.
+        let continues_recovery = recovery.nearline > 0
+            && !entries.iter().any(is_own)
+            && parents.contains(&recovery.snapshot.as_str());
+        if continues_recovery {
+            parents = vec![&recovery.snapshot];
+        }
+        let mut draft = Draft::new(self.root.open_indexed()?, &parents, options.part_blobs_max);
+        if continues_recovery {
+            draft.manifest.cursors.clear();
+        }
         let is_included = |name: &String| {
             tenants
                 .iter()
@@ -163,6 +174,10 @@ impl Repository {
             let mut file = draft.write_root(&cluster, |parent, feed| {
                 feed_catalog(&cluster, parent, feed)
             })?;
+            if is_finished && draft.manifest.pending > 0 && recovery.nearline > 0 {
+                let text = "this repository lacks content that a disaster recovery has yet to copy";
+                progress.record_problem(text.to_owned());
+            }
             let has_problems = progress.problems().0 > 0;
             info.checkpoint = !is_finished && !cluster.is_stopped();
             info.complete = is_finished

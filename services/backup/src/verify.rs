@@ -111,6 +111,8 @@ impl Repository {
                     && manifest.total(|part| part.size_bytes) == info.size_bytes
                     && matches!(root.size(metadata::POLICY_FILE), Ok(Some(_)))
             });
+            // This caches the directory, which the loop below would otherwise fetch for one snapshot at a time.
+            drop(Table::ByPart.shards(&root));
             Some((root, manifest))
         });
         for (root, manifest) in roots.into_iter().flatten() {

@@ -154,6 +154,7 @@ impl Walk<'_> {
         self.start_cursors
             .insert(entry.scope.clone(), changes.start_cursor);
         let expected_done = cluster.progress.done.load(Relaxed) + entry.listing.objects;
+        entry.groups = metadata::summarize(&changes.ungrouped, &entry.hidden);
         let mut collection = Collection::new(&entry.scope, changes.ungrouped);
         collection.groups = changes.previous_groups;
         let mut changed_groups = BTreeMap::new();
@@ -171,6 +172,7 @@ impl Walk<'_> {
         entry.objects = totals.objects;
         entry.size_bytes = totals.size_bytes;
         entry.first_stored_millis = totals.first_stored_millis;
+        entry.highest_version = totals.highest_version;
         entry.complete = true;
         entry.change_cursor = changes.cursor;
         if entry.saved {

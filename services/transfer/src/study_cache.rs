@@ -12,6 +12,7 @@
 use std::{collections::HashMap, mem, sync::Arc};
 
 use pacsvault_client::Client;
+use pacsvault_coordinator::unless_nearline;
 use pacsvault_dicom::Patient;
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
@@ -108,7 +109,8 @@ async fn load_study(client: &Client, study: &Uid) -> Arc<CachedStudy> {
     let cached = Arc::<CachedStudy>::default();
     let mut token = Vec::new();
     loop {
-        let Ok(page) = client.list(ListScope::Study(study.clone()), token).await else {
+        let listing = client.list(ListScope::Study(study.clone()), token);
+        let Ok(page) = unless_nearline(listing).await else {
             return cached;
         };
         page.versions

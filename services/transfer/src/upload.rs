@@ -34,7 +34,7 @@ use pacsvault_client::{
     Client, Mode, PutOutput, Source, import::fallback_error, listing::distinct_older_versions,
     receipt, source::FileState,
 };
-use pacsvault_coordinator::PutHeader;
+use pacsvault_coordinator::{PutHeader, unless_nearline};
 use pacsvault_dicom::{
     Error as DicomError, Header,
     rejection_note::{self, RejectionNote},
@@ -605,7 +605,7 @@ impl UploadContext<'_> {
         let existing = if packed || !item.rejections.is_empty() {
             None
         } else {
-            self.find_existing(&item, &study, position).await
+            unless_nearline(self.find_existing(&item, &study, position)).await
         };
         let output = match existing {
             Some(ExistingContent::OlderVersion) => return Ok(FileResult::Deferred(item)),
@@ -771,9 +771,7 @@ impl UploadContext<'_> {
                 .checked_sub(1)
                 .filter(|number| *number > 0)?,
         );
-        let committed = self
-            .client
-            .lookup(&receipt.key, Some(previous))
+        let committed = unless_nearline(self.client.lookup(&receipt.key, Some(previous)))
             .await
             .ok()?;
         (committed.digest() != Some(receipt.digest)).then_some(previous)

@@ -146,8 +146,7 @@ recover_one_bucket() {
 }
 
 recover_from_damaged_directory() {
-  # The new cluster denies all access to data. The curator role lets the deletion below reach the recovery's own check.
-  pacsvault access grant operator/admin reader curator --all-tenants --unattended
+  pacsvault access grant operator/admin reader --all-tenants
   export RESTIC_PASSWORD_FILE=pki/repository-password
   restic --no-cache restore latest --target files
   restic --no-cache --repo repository/parts/000001 restore "$(jq -r '.parts[0].snapshot' files/catalog/tables/manifest.json)" --target files
@@ -169,21 +168,23 @@ recover_from_damaged_directory() {
   cp catalog/cluster.json files/catalog/ && mv files/lab/buckets away
   local file=$(find files -name 'report~v1')
   echo eno > "$file"
-  pacsvault backup recover --from-dir files --yes --jobs 1 &
-  until [ -n "$(pacsvault ls --json)" ]; do kill -0 $!; done
+  # Each hold adds an audit record, so that the log fills a chunk.
+  seq 16400 | jq -s 'map({name: "h", scope: "other/1.\(.)", placed_by: "operator/old", placed_at: "2020-01-01T00:00:00Z"})' > more
+  jq -s add more files/catalog/holds.json > holds.json && mv holds.json files/catalog/
+  pacsvault backup recover --from-dir files --yes &
+  until [ -n "$(pacsvault --tenant lab retention hold list --json)" ]; do kill -0 $!; done
   kill -9 $! || true
   # The interrupted recovery is reported until it has been completed.
   expect_failure "disaster recovery has not finished" pacsvault status
   [ "$(check_status unfinished-operations)" = critical ]
-  expect_failure PV-RECOVERY-INCOMPLETE pacsvault backup recover --from-dir files --yes
-  # Packing can free space before the recovery is resumed.
-  pacsvault storage pack run "$(study 1)"
-  grep 'report~v1' failure.txt && grep lab/buckets/results failure.txt || false
   expect_failure PV-PERMISSION-DENIED gateway ls
-  expect_failure "disaster recovery is in progress" pacsvault study delete "$(study 3)" --yes
-  # Each iteration adds an audit record, so that the log fills a chunk.
-  seq 16400 | jq -s 'map({name: "h", scope: "other/1.\(.)", placed_by: "operator/old", placed_at: "2020-01-01T00:00:00Z"})' > more
-  jq -s add more files/catalog/holds.json > holds.json && mv holds.json files/catalog/
+  # Unreadable files keep only their own study and bucket nearline.
+  expect_failure PV-RECOVERY-INCOMPLETE pacsvault backup recover --from-dir files --yes
+  grep 'report~v1' failure.txt && grep lab/buckets/results failure.txt || false
+  gateway ls "$(study 1)"
+  expect_failure "could not read all of it" gateway ls "$(study 2)"
+  expect_failure "could not read all of it" pacsvault study delete "$(study 2)" --yes
+  expect_failure "has yet to copy 2 studies and buckets" pacsvault health
   echo one > "$file" && mv away files/lab/buckets
   pacsvault backup recover --from-dir files --yes
   local deadline=$((SECONDS + 120))

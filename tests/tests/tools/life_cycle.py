@@ -4,8 +4,11 @@ import argparse
 import hashlib
 import io
 import json
+import os
 import re
+import shutil
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 
 import pydicom
 from injector.system import TIMEOUT_S
@@ -21,6 +24,7 @@ TOPOLOGIES = {
     "cold_tier": {"buckets": TWO_CLOUDS},
 }
 REPOSITORY = "--repo repository --password-file password"
+SECOND_REPOSITORY = "--repo second-repository --password-file password"
 BACKUP_CERTIFICATE = "--cert pki/backup-nightly.pem --key pki/backup-nightly.key"
 
 
@@ -51,7 +55,9 @@ class LifeCycle:
     def patients(self):
         return {row["StudyInstanceUID"]: row["PatientID"] for row in self.cli("find")}
 
-    def answers(self):
+    def searches(self):
+        """Returns the answers that need no content."""
+        conflicts = sorted(row["kind"] for row in self.cli("patient conflict list"))
         patients = self.patients()
         keys = ["QueryRetrieveLevel=STUDY", "StudyInstanceUID", "PatientID", "PatientName", "NumberOfStudyRelatedInstances"]
         _, log = run_dcmtk("findscu", self.server, "--study", *[part for key in keys for part in ["-k", key]])
@@ -59,13 +65,19 @@ class LifeCycle:
         assert len(matches) == len(patients), log
         answers = {
             "patients": patients,
+            "conflicts": conflicts,
             "C-FIND": sorted(matches),
             "holds": self.cli("retention hold list"),
             "survivor": self.cli("patient show SURVIVOR"),
         }
-        for level in ["studies", "series", "instances"]:
-            answers[f"QIDO-RS {level}"] = sorted(map(json.dumps, json.loads(self.get(level))))
-        for uid in patients:
+        return answers | {f"QIDO-RS {level}": self.search(level) for level in ["studies", "series"]}
+
+    def search(self, level):
+        return sorted(map(json.dumps, json.loads(self.get(f"{level}?includefield=all"))))
+
+    def answers(self):
+        answers = self.searches() | {"QIDO-RS instances": self.search("instances")}
+        for uid in answers["patients"]:
             answers[f"content of {uid}"] = sorted(map(digest_of, self.retrieve(uid)))
         return answers
 
@@ -167,39 +179,118 @@ class LifeCycle:
         [record] = self.cli(f"object stat {first_key(self.merged)}")
         return record["profile"], self.cluster.stripe_sites(self.merged)
 
+    def rewrite(self, paths, **attributes):
+        for path in paths:
+            dataset = pydicom.dcmread(path)
+            dataset.update(attributes)
+            dataset.save_as(path)
+
+    def store_more_studies(self):
+        self.kept, self.misfiled, self.doomed, self.late = [new_study(self.cluster, index, "MR") for index in range(4, 8)]
+        self.rewrite(self.misfiled.paths, PatientID=patient_of(self.kept), PatientName="Other^Otto", PatientBirthDate="19111111")
+        for study in [self.kept, self.misfiled, self.doomed]:
+            store(self.server, study.paths[:-1], as_new_study=False)
+
+    def put_objects(self, content, names):
+        directory = self.cluster.directory / "objects"
+        directory.mkdir()
+        for name in names:
+            (directory / str(name)).write_text(content)
+        self.cli("object put objects --bucket files")
+        shutil.rmtree(directory)
+
+    def get_object(self, name):
+        self.cli(f"object get @files/{name} --out object-{name}")
+        return (self.cluster.directory / f"object-{name}").read_text()
+
+    def admit_and_merge(self):
+        store(self.server, self.late.paths, as_new_study=False)
+        self.cli("patient merge RIGHT LATER PatientName=Later^Lee --force --yes")
+
+    def send_again(self):
+        """Sends the same bytes, another transfer syntax, other content and a new instance."""
+        same, converted, changed, new = self.kept.paths
+        _, log = run_dcmtk("storescu", self.server, "--propose-implicit", converted)
+        assert "Received Store Response (Success)" in log, log
+        self.rewrite([changed], ImageComments="changed")
+        store(self.server, [same, converted, changed, new], as_new_study=False)
+        self.cli(f"study put {self.misfiled.paths[0]} --config client.toml")
+
+    def erase(self):
+        self.remove(f"patient erase --patient {patient_of(self.doomed)}")
+
+    def open_without_content(self):
+        """Kills a recovery that has opened the cluster, and is waiting for the repository."""
+        config = self.cluster.directory / "second-repository/parts/000001/config"
+        hidden = config.rename(config.with_name("hidden"))
+        os.mkfifo(config)
+        arguments = f"backup recover {SECOND_REPOSITORY} --yes --json".split()
+        self.cluster.spawn("recovery", [self.cluster.binaries / "pacsvault", *arguments])
+        self.cluster.wait_until("the cluster is open", lambda: '"opened"' in (self.cluster.directory / "recovery.log").read_text())
+        self.cluster.kill("recovery")
+        hidden.replace(config)
+        self.cluster.start_gateway()
+
     def recover_from_disaster(self):
-        expected = self.answers()
-        assert expected["patients"] == {self.reassigned.uid: "RIGHT", self.merged.uid: "SURVIVOR"}, expected["patients"]
+        """The recovered cluster must answer like the original one does after the same traffic."""
+        assert self.patients() == {self.reassigned.uid: "RIGHT", self.merged.uid: "SURVIVOR"}, self.patients()
+        self.store_more_studies()
+        self.put_objects("old", range(300))
+        at_snapshot = self.answers()
         # In the first repository, this backup would be reported because the archive has shrunk.
-        repository = "--repo second-repository --password-file password"
-        self.cli(f"backup init {repository}")
-        self.cli(f"backup run {repository} {BACKUP_CERTIFICATE}")
-        [snapshot] = self.cli(f"backup list {repository}")
+        self.cli(f"backup init {SECOND_REPOSITORY}")
+        self.cli(f"backup run {SECOND_REPOSITORY} {BACKUP_CERTIFICATE}")
+        [snapshot] = self.cli(f"backup list {SECOND_REPOSITORY}")
         placement = self.placement()
+        self.admit_and_merge()
+        at_next_backup = self.answers()
+        self.send_again()
+        self.erase()
+        at_end = self.answers()
+
         self.cluster.kill("gateway")
         self.cluster.destroy()
         self.cluster.create()
-        self.cluster.assert_fails(f"backup recover {repository} --study {self.merged.uid} --yes", "wrong patient")
-        result = self.cli(f"backup recover {repository} --rehearsal --yes")[-1]
+        self.cluster.assert_fails(f"backup recover {SECOND_REPOSITORY} --study {self.merged.uid} --yes", "wrong patient")
+        self.open_without_content()
+        for name, actual in self.searches().items():
+            assert repr(actual).replace("NEARLINE", "ONLINE") == repr(at_snapshot[name]), f"{name}:\n{at_snapshot[name]}\n{actual}"
+        assert b"ONLINE" not in self.get("studies")
+        self.admit_and_merge()
+        [backup] = self.cli(f"backup run {SECOND_REPOSITORY} {BACKUP_CERTIFICATE}")
+        assert backup["read_objects"] == len(self.late.paths), backup
+        self.send_again()
+        self.put_objects("new", [0, 300])
+        assert self.get_object(0) == "new"
+        with ThreadPoolExecutor() as executor:
+            old_object = executor.submit(self.get_object, 1)
+            waiting = [executor.submit(self.erase), executor.submit(self.retrieve, self.merged.uid)]
+            result = self.cli(f"backup recover {SECOND_REPOSITORY} --yes")[-1]
+            assert sorted(map(digest_of, waiting[1].result())) == at_end[f"content of {self.merged.uid}"]
+            waiting[0].result()
+            assert old_object.result() == "old"
+        assert [self.get_object(name) for name in [0, 299, 300]] == ["new", "old", "new"]
         assert result["identity_changes_unknown_after"] == snapshot["time"], result
         assert self.placement() == placement
-        self.cluster.assert_fails(f"backup run {repository} {BACKUP_CERTIFICATE}", "is a rehearsal")
-        self.cluster.start_gateway()
-        self.assert_answers(expected)
+        self.assert_answers(at_end)
         self.cluster.assert_fails(f"study delete {self.merged.uid} --yes", "PV-LEGAL-HOLD")
         self.assert_not_recoverable(self.erased, "was erased")
-        if self.cluster.buckets == TWO_CLOUDS:
-            self.cluster.wait_until("the studies are cold", lambda: self.cluster.report("storage tier status").get("cold"))
-            self.recover_without_buckets(repository, expected)
+        self.rehearse(at_next_backup)
 
-    def recover_without_buckets(self, repository, expected):
+    def rehearse(self, expected):
+        """Recovers the backup that was made during the recovery. A cold tier loses one of its buckets."""
+        has_cold_tier = self.cluster.buckets == TWO_CLOUDS
+        if has_cold_tier:
+            self.cluster.wait_until("a study is cold", lambda: self.cluster.report("storage tier status").get("cold"))
         self.cluster.kill("gateway")
         self.cluster.destroy()
-        self.cluster.buckets = TWO_CLOUDS[:1]
-        self.cluster.nodes.remove(TWO_CLOUDS[1])
+        if has_cold_tier:
+            self.cluster.buckets = TWO_CLOUDS[:1]
+            self.cluster.nodes.remove(TWO_CLOUDS[1])
         self.cluster.create()
-        [plan] = [row["plan"] for row in self.cli(f"backup recover {repository} --yes") if "plan" in row]
-        assert (plan["missing_profiles"], plan["disabled_cold_tiers"]) == (["cloud-archive"], [TENANT]), plan
+        plan = self.cli(f"backup recover {SECOND_REPOSITORY} --rehearsal --yes")[0]["plan"]
+        assert plan["disabled_cold_tiers"] == [TENANT] * has_cold_tier, plan
+        self.cluster.assert_fails(f"backup run {SECOND_REPOSITORY} {BACKUP_CERTIFICATE}", "is a rehearsal")
         self.cluster.start_gateway()
         self.assert_answers(expected)
 

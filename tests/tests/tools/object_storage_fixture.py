@@ -5,6 +5,7 @@ The nodes reach MinIO through a proxy, which records their requests and can dela
 
 import contextlib
 import json
+import math
 import os
 import re
 import shlex
@@ -75,6 +76,18 @@ class Proxy(socketserver.ThreadingTCPServer):
         self.fault = None
         # The method and the target of every request.
         self.requests = []
+        # The bandwidth that all responses share.
+        self.bytes_per_s = math.inf
+        self.response_bytes = 0
+        self.link = threading.Lock()
+        self.link_free_at = 0
+
+    def transmit(self, length):
+        with self.link:
+            self.response_bytes += length
+            self.link_free_at = max(self.link_free_at, time.monotonic()) + length / self.bytes_per_s
+            delay_s = self.link_free_at - time.monotonic()
+        time.sleep(max(delay_s, 0))
 
 
 class ProxyConnection(socketserver.StreamRequestHandler):
@@ -112,6 +125,7 @@ class ProxyConnection(socketserver.StreamRequestHandler):
         buffer = memoryview(bytearray(BUFFER_BYTES))
         with contextlib.suppress(OSError):
             while length := minio.recv_into(buffer):
+                self.server.transmit(length)
                 self.connection.sendall(buffer[:length])
             self.connection.shutdown(socket.SHUT_RDWR)
 
@@ -131,6 +145,8 @@ class Cluster:
         # The nodes that have no volume.
         self.witnesses = ["c1"] if site_c_roles == ["voter"] else []
         self.processes = {}
+        self.environment = {"HOME": self.directory, "PATH": os.environ["PATH"]}
+        self.command_timeout_s = 3 * TIMEOUT_S
         self.free_ports = list(range(options.base_port, options.base_port + PORT_COUNT))
         self.ports = {}
         self.addresses = {}
@@ -253,7 +269,7 @@ class Cluster:
             self.wait_until(f"the volume of node {name} is up", lambda: name in self.volumes_up())
 
     def spawn(self, name, command, variables=None):
-        environment = {"HOME": self.directory, "PATH": os.environ["PATH"], **(variables or {})}
+        environment = self.environment | (variables or {})
         # The kernel stops the process even if this script is killed.
         command = ["setpriv", "--pdeathsig", "KILL", *command]
         with (self.directory / f"{name}.log").open("a") as log:
@@ -275,8 +291,8 @@ class Cluster:
 
     def run(self, arguments):
         command = [self.binaries / "pacsvault", *shlex.split(arguments), "--json"]
-        options = {"capture_output": True, "text": True, "timeout": 3 * TIMEOUT_S}
-        return subprocess.run(command, cwd=self.directory, env={"HOME": self.directory, "PATH": os.environ["PATH"]}, **options)
+        options = {"capture_output": True, "text": True, "timeout": self.command_timeout_s}
+        return subprocess.run(command, cwd=self.directory, env=self.environment, **options)
 
     def cli(self, arguments):
         """Runs a command that must succeed, and returns its lines of JSON."""

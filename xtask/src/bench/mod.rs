@@ -6,6 +6,7 @@ mod comparison;
 mod migration;
 mod object_storage;
 mod packs;
+mod recovery;
 mod repair;
 mod s3;
 mod studies;
@@ -76,6 +77,8 @@ enum Benchmark {
     Packs(packs::Options),
     /// Measure the requests per GB stored in object storage, and the time to open a study from it
     ObjectStorage(object_storage::Options),
+    /// Destroy a cluster, and measure how soon it works again and how fast it copies from the backup
+    Recovery(recovery::Options),
     /// Measure the throughput and the peak memory of a migration at two archive sizes
     Migration(migration::Options),
     /// Store and retrieve CT studies over delayed, limited and lossy links, and compare with Orthanc
@@ -93,6 +96,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         Some(Benchmark::Heal(options)) => return repair::run(options),
         Some(Benchmark::Packs(options)) => return packs::run(options),
         Some(Benchmark::ObjectStorage(options)) => return object_storage::run(options),
+        Some(Benchmark::Recovery(options)) => return recovery::run(options),
         Some(Benchmark::Migration(options)) => return migration::run(options),
         Some(Benchmark::Studies(options)) => return studies::run_transfers(options),
         Some(Benchmark::Scale(options)) => return studies::run_scale(options),

@@ -8,16 +8,17 @@
 
 use std::{sync::Arc, time::Instant};
 
+use indicatif::ProgressBar;
 use pacsvault_backup::{
+    manifest::Part,
     metadata::{self, RestoredDir, SnapshotFiles},
     recover::{
-        Copier, CopyTotals, CorruptFile, DisasterRecovery, RecoveryState, Selection, Space,
+        Copier, CopyOptions, CopyTotals, CorruptFile, DisasterRecovery, RecoveryState, Space,
         has_history_of,
     },
 };
 use pacsvault_cli_args::backup::Recover;
 use pacsvault_client::Client;
-use pacsvault_model::ids::ObjectScope;
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
 
@@ -36,27 +37,136 @@ const STRIPE_MEMORY_BYTES: u64 = 256 << 20;
 const PARTIAL_HINT: &str = "a cluster can be recovered only once; choose another snapshot with \
                             --snapshot, or pass --partial to accept this one";
 
-pub async fn run(context: &Context, args: Recover) -> Result<(), Failure> {
+pub async fn run(context: &Context, mut args: Recover) -> Result<(), Failure> {
     let mut client = context.connect()?;
-    if args.selection().is_empty() {
+    let is_entire_cluster = args.selection().is_empty();
+    if is_entire_cluster {
         client = Client::connect_for_gateway(client.config().clone(), STRIPE_MEMORY_BYTES)?;
     }
-    let out = context.out;
     client.coordinator().check_keys()?;
-    let OpenSnapshot {
-        files: snapshot,
-        name,
-        time,
-    } = tokio::task::block_in_place(|| open_snapshot(&args))?;
-    let bar = out
+    let earlier = client.governance().overview().await?.recovery;
+    if is_entire_cluster {
+        // The recovered cluster may have added later snapshots.
+        let resumed = earlier.map(|recovery| recovery.snapshot);
+        args.snapshot = args.snapshot.or(resumed.filter(|id| !id.is_empty()));
+    } else if earlier.is_some_and(|recovery| !recovery.ended) {
+        return Err(Failure::new(
+            ErrorCode::RecoveryIncomplete,
+            "cannot recover individual studies or buckets: a disaster recovery is in progress",
+        )
+        .with_hint("to continue it, run the command without --study and --bucket"));
+    }
+    let snapshot = tokio::task::block_in_place(|| open_snapshot(&args))?;
+    let bar = context
+        .out
         .bytes_bar(0)
         .with_finish(indicatif::ProgressFinish::AndClear);
-    let mut scopes = Vec::new();
-    let recovery = if args.selection().is_empty() {
-        Some(plan_cluster_recovery(&client, snapshot.clone(), &args).await?)
+    let run = Run {
+        out: context.out,
+        client: &client,
+        args: &args,
+        snapshot: &snapshot,
+        options: CopyOptions {
+            skip_corrupt: args.skip_corrupt,
+            jobs: args.jobs.into(),
+            on_written: &|bytes| bar.inc(bytes),
+        },
+        bar: &bar,
+        started_at: Instant::now(),
+    };
+    if is_entire_cluster {
+        Box::pin(run.recover_cluster()).await
     } else {
-        scopes = resolve_selection(&client, &args.selection()).await?;
-        if !args.partial && !has_history_of(&client, &snapshot).await? {
+        Box::pin(run.recover_selection()).await
+    }
+}
+
+/// One run of the command.
+struct Run<'a> {
+    out: Output,
+    client: &'a Client,
+    args: &'a Recover,
+    snapshot: &'a OpenSnapshot,
+    options: CopyOptions<'a>,
+    /// Counts the bytes of content.
+    bar: &'a ProgressBar,
+    started_at: Instant,
+}
+
+impl Run<'_> {
+    async fn recover_cluster(&self) -> Result<(), Failure> {
+        let Self { out, args, .. } = *self;
+        let name = &self.snapshot.name;
+        let recovery =
+            plan_cluster_recovery(self.client, self.snapshot.files.clone(), args).await?;
+        let total = |field: fn(&Part) -> u64| recovery.parts.iter().map(field).sum::<u64>();
+        let remaining_bytes = match recovery.state {
+            RecoveryState::Finished => {
+                return report_done(out, format!("Recovery from {name} is already complete."));
+            }
+            RecoveryState::Copying(size_bytes) => Some(size_bytes),
+            RecoveryState::NotStarted | RecoveryState::Closed => None,
+        };
+        let totals = CopyTotals {
+            versions: total(|part| part.objects),
+            size_bytes: total(|part| part.size_bytes),
+            ..CopyTotals::default()
+        };
+        let scope_count = total(|part| part.collections);
+        out.print(&RecoveryPlan {
+            source: name,
+            recovery: Some(&recovery),
+            scope_count,
+            totals: &totals,
+        });
+        if recovery.state == RecoveryState::NotStarted && !recovery.storage.fits() && !args.partial
+        {
+            let text =
+                format!("cannot recover from {name}: it needs more space than this cluster has");
+            return Err(Failure::new(ErrorCode::RecoveryIncomplete, text).with_hint(
+                "add nodes, volumes or buckets, or pass --partial to start despite this estimate",
+            ));
+        }
+        if !args.yes {
+            return report_dry_run(out);
+        }
+        if remaining_bytes.is_none() {
+            let bar = out
+                .count_bar(recovery.audit_records + scope_count)
+                .with_finish(indicatif::ProgressFinish::AndClear);
+            let opening = recovery.open(&self.snapshot.id, |count| bar.set_position(count));
+            for (key, problem) in opening.await.map_err(resumable)? {
+                eprint_line(format!(
+                    "warning: {key} was not restored, because {problem}"
+                ));
+            }
+        }
+        out.print(&ClusterOpened {
+            seconds: self.started_at.elapsed().as_secs_f64(),
+        });
+        self.bar
+            .set_length(remaining_bytes.unwrap_or(totals.size_bytes));
+        self.bar.reset_eta();
+        let on_unreadable = |file: &CorruptFile| self.bar.suspend(|| out.print(file));
+        let copied = recovery
+            .copy(self.options, on_unreadable)
+            .await
+            .map_err(resumable)?;
+        self.finish(&copied, copied.is_complete)
+    }
+
+    async fn recover_selection(&self) -> Result<(), Failure> {
+        let Self {
+            out, args, client, ..
+        } = *self;
+        let OpenSnapshot { files, name, .. } = self.snapshot;
+        let mut scopes = Vec::new();
+        for name in args.selection() {
+            scopes.push(parse_scope(client, &name)?);
+        }
+        scopes.sort();
+        scopes.dedup();
+        if !args.partial && !has_history_of(client, files).await? {
             let text = format!(
                 "cannot recover individual studies or buckets: this cluster may lack the merges, \
                  rejections and legal holds of {name}, so it could show the wrong patient"
@@ -66,105 +176,74 @@ pub async fn run(context: &Context, args: Recover) -> Result<(), Failure> {
                  pass --partial, and repeat those changes",
             ));
         }
-        None
-    };
-    let copier = Copier {
-        client: &client,
-        snapshot,
-        selection: recovery
-            .as_ref()
-            .map_or(Selection::Scopes(&scopes), DisasterRecovery::selection),
-        skip_corrupt: args.skip_corrupt,
-        jobs: args.jobs.into(),
-        on_written: &|bytes| bar.inc(bytes),
-    };
-    let parts = recovery.iter().flat_map(|recovery| &recovery.parts);
-    let planned_totals = match recovery.as_ref().map(|recovery| recovery.state) {
-        Some(RecoveryState::Finished) => {
-            return report_done(out, format!("Recovery from {name} is already complete."));
+        let copier = Copier {
+            client,
+            snapshot: files.clone(),
+            scopes: &scopes,
+            options: self.options,
+        };
+        let planned = copier.plan().await?;
+        out.print(&RecoveryPlan {
+            source: name,
+            recovery: None,
+            scope_count: scopes.len() as u64,
+            totals: &planned,
+        });
+        if !args.yes {
+            print_unreadable(out, &planned);
+            return report_dry_run(out);
         }
-        // Everything will be copied, so the metadata need not be read twice.
-        Some(RecoveryState::NotStarted) if args.yes => CopyTotals {
-            versions: parts.clone().map(|part| part.objects).sum(),
-            size_bytes: parts.clone().map(|part| part.size_bytes).sum(),
-            ..CopyTotals::default()
-        },
-        Some(RecoveryState::NotStarted | RecoveryState::InProgress) | None => copier.plan().await?,
-    };
-    out.print(&RecoveryPlan {
-        source: &name,
-        recovery: recovery.as_ref(),
-        scope_count: scopes.len() as u64 + parts.map(|part| part.collections).sum::<u64>(),
-        totals: &planned_totals,
-    });
-    let is_too_large = |recovery: &DisasterRecovery| {
-        recovery.state == RecoveryState::NotStarted && !recovery.storage.fits()
-    };
-    if !args.partial && recovery.as_ref().is_some_and(is_too_large) {
-        let text = format!("cannot recover from {name}: it needs more space than this cluster has");
-        return Err(Failure::new(ErrorCode::RecoveryIncomplete, text).with_hint(
-            "add nodes, volumes or buckets, or pass --partial to start despite this estimate",
-        ));
-    }
-    if !args.yes {
-        print_unreadable(out, &planned_totals);
-        return report_dry_run(out);
-    }
-    let started_at = Instant::now();
-    if let Some(recovery) = &recovery {
-        let audit_bar = out
-            .count_bar(recovery.audit_records)
-            .with_finish(indicatif::ProgressFinish::AndClear);
-        recovery
-            .begin(|count| audit_bar.set_position(count))
-            .await?;
-    }
-    bar.set_length(planned_totals.size_bytes);
-    let copied_totals = copier
-        .copy()
-        .await
-        .map_err(|error| match Failure::from(error) {
-            failure if failure.code == ErrorCode::PermissionDenied => failure,
-            failure => failure
-                .with_hint("fix the cause, then run the same command again to resume the recovery"),
-        })?;
-    bar.finish_and_clear();
-    print_unreadable(out, &copied_totals);
-    if copied_totals.rejected > 0 {
-        eprint_line(format!(
-            "note: skipped {}; to recover them, run `pacsvault study reinstate UID` and then this \
-             command again",
-            count_text(copied_totals.rejected, "rejected instance")
-        ));
-    }
-    if !copied_totals.corrupt_files.is_empty() && !args.skip_corrupt {
-        let text = format!(
-            "cannot complete the recovery: {} cannot be read",
-            count_text(copied_totals.corrupt_files.len(), "file")
-        );
-        return Err(Failure::new(ErrorCode::RecoveryIncomplete, text).with_hint(
-            "run the command again with another copy of the snapshot, or pass --skip-corrupt to \
-             finish without these files",
-        ));
-    }
-    if let Some(recovery) = &recovery {
-        for (key, problem) in recovery.finish().await? {
+        self.bar.set_length(planned.size_bytes);
+        let copied = copier.copy().await.map_err(resumable)?;
+        self.bar.finish_and_clear();
+        print_unreadable(out, &copied);
+        if copied.rejected > 0 {
             eprint_line(format!(
-                "warning: {key} was not restored, because {problem}"
+                "note: skipped {}; to recover them, run `pacsvault study reinstate UID` and then this \
+                 command again",
+                count_text(copied.rejected, "rejected instance")
             ));
         }
+        self.finish(
+            &copied,
+            copied.corrupt_files.is_empty() || args.skip_corrupt,
+        )
     }
-    out.print(&RecoveryCompleted {
-        totals: &copied_totals,
-        snapshot_time: time,
-        is_entire_cluster: recovery.is_some(),
-        seconds: started_at.elapsed().as_secs_f64(),
-    });
-    Ok(())
+
+    fn finish(&self, totals: &CopyTotals, is_complete: bool) -> Result<(), Failure> {
+        self.bar.finish_and_clear();
+        if !is_complete {
+            let text = format!(
+                "cannot complete the recovery: {} cannot be read",
+                count_text(totals.corrupt_files.len(), "file")
+            );
+            return Err(Failure::new(ErrorCode::RecoveryIncomplete, text).with_hint(
+                "run the command again, if necessary with another copy of the snapshot, or with \
+                 --skip-corrupt to finish without these files",
+            ));
+        }
+        self.out.print(&RecoveryCompleted {
+            totals,
+            snapshot_time: self.snapshot.time.clone(),
+            is_entire_cluster: self.args.selection().is_empty(),
+            seconds: self.started_at.elapsed().as_secs_f64(),
+        });
+        Ok(())
+    }
+}
+
+fn resumable(error: pacsvault_backup::Error) -> Failure {
+    match Failure::from(error) {
+        failure if failure.code == ErrorCode::PermissionDenied => failure,
+        failure => failure
+            .with_hint("fix the cause, then run the same command again to resume the recovery"),
+    }
 }
 
 struct OpenSnapshot {
     files: Arc<dyn SnapshotFiles>,
+    /// The ID, which is empty for a restored directory.
+    id: String,
     /// The name for use in messages.
     name: String,
     /// The time up to which the snapshot has every change. A restored directory does not record it,
@@ -185,6 +264,7 @@ fn open_snapshot(args: &Recover) -> Result<OpenSnapshot, Failure> {
         }
         return Ok(OpenSnapshot {
             files: Arc::new(RestoredDir(dir.clone())),
+            id: String::new(),
             name: path_text(dir),
             time: None,
         });
@@ -202,6 +282,7 @@ fn open_snapshot(args: &Recover) -> Result<OpenSnapshot, Failure> {
     }
     Ok(OpenSnapshot {
         time: (!is_incomplete).then(|| time_text(snapshot.entry().time.0)),
+        id: snapshot.entry().id.clone(),
         files: Arc::new(snapshot),
         name,
     })
@@ -246,25 +327,6 @@ async fn plan_cluster_recovery(
         ))
     });
     Ok(recovery)
-}
-
-/// Resolves the studies and buckets that were selected with `--study` and `--bucket`.
-async fn resolve_selection(client: &Client, names: &[String]) -> Result<Vec<ObjectScope>, Failure> {
-    let overview = client.governance().overview().await?;
-    if overview.recovery.is_some_and(|recovery| !recovery.ended) {
-        return Err(Failure::new(
-            ErrorCode::RecoveryIncomplete,
-            "cannot recover individual studies or buckets: a disaster recovery is in progress",
-        )
-        .with_hint("to finish it, run the command without --study and --bucket"));
-    }
-    let mut scopes = names
-        .iter()
-        .map(|name| parse_scope(client, name))
-        .collect::<Result<Vec<_>, _>>()?;
-    scopes.sort();
-    scopes.dedup();
-    Ok(scopes)
 }
 
 fn print_unreadable(out: Output, totals: &CopyTotals) {
@@ -324,11 +386,9 @@ impl Report for RecoveryPlan<'_> {
         } = *self;
         let mut lines = vec![format!("Recovery plan for {source}:")];
         lines.push(format!(
-            "  data:       {} ({}) to store in {scope_count} studies and buckets; {} already in \
-             the cluster",
+            "  data:       {} ({}) to store in {scope_count} studies and buckets",
             count_text(totals.versions, "version"),
             size_text(totals.size_bytes),
-            totals.present
         ));
         if let Some(recovery) = recovery {
             let signed_at = time_text(recovery.signed_millis);
@@ -360,7 +420,7 @@ impl Report for RecoveryPlan<'_> {
                     count_text(identity.rejections, "rejection")
                 ),
                 format!(
-                    "  policy:     {}; only you have access until the recovery is complete",
+                    "  policy:     {}; only you have access until the cluster opens",
                     count_text(policy.grants.len(), "grant")
                 ),
                 format!(
@@ -388,6 +448,10 @@ impl Report for RecoveryPlan<'_> {
                 ));
             }
         } else {
+            lines.push(format!(
+                "  present:    {}",
+                count_text(totals.present, "version")
+            ));
             lines.push(format!(
                 "  replaced:   the current version of {}; replaced versions are kept",
                 count_text(totals.replaced, "object")
@@ -422,6 +486,22 @@ fn storage_lines(recovery: &DisasterRecovery) -> Vec<String> {
     lines
 }
 
+/// The end of the part of a disaster recovery during which clients have no service.
+struct ClusterOpened {
+    seconds: f64,
+}
+
+impl Report for ClusterOpened {
+    fn json(&self) -> Value {
+        json!({"opened": true, "seconds": self.seconds})
+    }
+
+    fn text(&self) -> String {
+        "\nThe cluster is now accepting client requests. Keep this command running while it copies the content."
+            .to_owned()
+    }
+}
+
 /// The data that a recovery has stored.
 struct RecoveryCompleted<'a> {
     totals: &'a CopyTotals,
@@ -448,7 +528,7 @@ impl Report for RecoveryCompleted<'_> {
             self.seconds
         );
         if self.is_entire_cluster {
-            text += " The cluster is now accepting client requests.";
+            text += " The recovery is complete.";
             if self.totals.renumbered > 0 {
                 text += &format!(
                     " Renumbered {}.",

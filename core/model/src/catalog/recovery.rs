@@ -23,6 +23,8 @@ pub enum RecoveryStep {
         blocked: Vec<String>,
         /// Whether the original cluster is still in use.
         is_rehearsal: bool,
+        /// The ID of the snapshot, if it is in a repository.
+        snapshot: String,
     },
     /// Appends lines of the original audit log, each with its encrypted reason.
     Log(Vec<(String, Bytes)>),
@@ -43,7 +45,7 @@ pub enum RecoveryStep {
     /// Assigns the given version number to the next write of a key, even if its content equals that
     /// of the current version.
     Expect(ObjectKey, VersionNumber),
-    /// Restores the original commit time and origin of versions in one study or bucket.
+    /// Restores the original commit time and origin of versions in one study.
     Backdate(Vec<RecoveredVersion>),
     /// Restores the job record of a backup repository or offline medium. The first field is the
     /// validated form of the record's last report.
@@ -54,8 +56,22 @@ pub enum RecoveryStep {
     Identity(Tenant, Vec<IdentityRecord>),
     /// Restores the tier and the pinned profile of a study.
     Placement(ObjectScope, v1::StudyPlacement),
-    /// Ends the recovery and reopens the cluster with the given policy.
+    /// Lists a study or bucket whose content is still in the backup.
+    Nearline(ObjectScope, v1::NearlineRecord),
+    /// Reopens the cluster with the given policy.
     End(Policy),
+    /// Moves a nearline study or bucket to the front of the queue.
+    Request(ObjectScope),
+    /// Records that all content of a nearline study or bucket has been copied.
+    Copied(ObjectScope),
+    /// Records that some content of a nearline study or bucket cannot be read.
+    Failed(ObjectScope),
+    /// Like [`Self::Request`], for one object of a nearline bucket.
+    RequestObject(ObjectKey),
+    /// Like [`Self::Copied`], for a requested object.
+    CopiedObject(ObjectKey),
+    /// Like [`Self::Failed`], for a requested object.
+    FailedObject(ObjectKey),
 }
 
 impl RecoveryStep {
@@ -73,7 +89,39 @@ impl RecoveryStep {
             | Self::Bucket(..)
             | Self::Identity(..)
             | Self::Placement(..)
-            | Self::End(_) => 1,
+            | Self::Nearline(..)
+            | Self::End(_)
+            | Self::Request(_)
+            | Self::Copied(_)
+            | Self::Failed(_)
+            | Self::RequestObject(_)
+            | Self::CopiedObject(_)
+            | Self::FailedObject(_) => 1,
+        }
+    }
+
+    /// Returns the study or bucket if this step belongs to the copy of its content, which continues
+    /// after the cluster has been opened.
+    pub fn copied_scope(&self) -> Option<ObjectScope> {
+        match self {
+            Self::Expect(key, _) | Self::CopiedObject(key) | Self::FailedObject(key) => {
+                Some(ObjectScope::containing(key))
+            }
+            Self::Backdate(versions) => Some(ObjectScope::containing(&versions.first()?.key)),
+            Self::Copied(scope) | Self::Failed(scope) => Some(scope.clone()),
+            Self::Begin { .. }
+            | Self::Log(_)
+            | Self::Hold { .. }
+            | Self::Dates(..)
+            | Self::Skip(..)
+            | Self::Report(..)
+            | Self::Bucket(..)
+            | Self::Identity(..)
+            | Self::Placement(..)
+            | Self::Nearline(..)
+            | Self::End(_)
+            | Self::Request(_)
+            | Self::RequestObject(_) => None,
         }
     }
 }
@@ -88,6 +136,4 @@ pub struct RecoveredVersion {
     pub time: WallMillis,
     /// The origin of the original write.
     pub origin: Origin,
-    /// The Object Lock settings and tags, if the object is in a bucket.
-    pub settings: Option<v1::VersionSettings>,
 }

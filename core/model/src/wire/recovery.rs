@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{
     catalog::recovery::{RecoveredVersion, RecoveryStep},
-    ids::{Digest, ObjectKey, VersionNumber, WallMillis},
+    ids::{Digest, ObjectKey, Uid, VersionNumber, WallMillis},
     policy::check_label,
 };
 
@@ -23,11 +23,13 @@ impl From<RecoveryStep> for v1::Recover {
                 root,
                 blocked,
                 is_rehearsal,
+                snapshot,
             } => Kind::Begin(recover::Begin {
                 records,
                 root: copy_bytes(&root.0),
                 blocked,
                 is_rehearsal,
+                snapshot,
             }),
             RecoveryStep::Log(lines) => {
                 let line_message = |(line, encrypted_reason)| recover::Line {
@@ -61,7 +63,6 @@ impl From<RecoveryStep> for v1::Recover {
                     version: recovered.version.0,
                     time_millis: recovered.time.0,
                     origin: Some((&recovered.origin).into()),
-                    settings: recovered.settings,
                 };
                 Kind::Backdate(recover::Backdate {
                     versions: versions.into_iter().map(stored_message).collect(),
@@ -80,6 +81,16 @@ impl From<RecoveryStep> for v1::Recover {
                 scope: scope.to_string(),
                 placement: Some(placement),
             }),
+            RecoveryStep::Nearline(scope, record) => Kind::Nearline(recover::Nearline {
+                scope: scope.to_string(),
+                record: Some(record),
+            }),
+            RecoveryStep::Request(scope) => Kind::Request(scope.to_string()),
+            RecoveryStep::Copied(scope) => Kind::Copied(scope.to_string()),
+            RecoveryStep::Failed(scope) => Kind::Failed(scope.to_string()),
+            RecoveryStep::RequestObject(key) => Kind::RequestObject((&key).into()),
+            RecoveryStep::CopiedObject(key) => Kind::CopiedObject((&key).into()),
+            RecoveryStep::FailedObject(key) => Kind::FailedObject((&key).into()),
             RecoveryStep::End(policy) => Kind::End(policy.message().clone()),
         };
         Self { step: Some(step) }
@@ -95,6 +106,7 @@ impl TryFrom<v1::Recover> for RecoveryStep {
                 root: Digest(parse_fixed("root", &body.root)?),
                 blocked: body.blocked,
                 is_rehearsal: body.is_rehearsal,
+                snapshot: body.snapshot,
             },
             Kind::Log(body) => Self::Log(
                 body.lines
@@ -132,7 +144,6 @@ impl TryFrom<v1::Recover> for RecoveryStep {
                         version,
                         time,
                         origin,
-                        settings: stored.settings,
                     })
                 };
                 Self::Backdate(
@@ -155,6 +166,19 @@ impl TryFrom<v1::Recover> for RecoveryStep {
                 parse_text("scope", &body.scope)?,
                 required("placement", body.placement)?,
             ),
+            Kind::Nearline(body) => {
+                let record = required("record", body.record)?;
+                for group in &record.groups {
+                    parse_text::<Uid>("series", &group.series)?;
+                }
+                Self::Nearline(parse_text("scope", &body.scope)?, record)
+            }
+            Kind::Request(scope) => Self::Request(parse_text("request", &scope)?),
+            Kind::Copied(scope) => Self::Copied(parse_text("copied", &scope)?),
+            Kind::Failed(scope) => Self::Failed(parse_text("failed", &scope)?),
+            Kind::RequestObject(key) => Self::RequestObject(parse("request_object", Some(key))?),
+            Kind::CopiedObject(key) => Self::CopiedObject(parse("copied_object", Some(key))?),
+            Kind::FailedObject(key) => Self::FailedObject(parse("failed_object", Some(key))?),
             Kind::End(policy) => Self::End(parse("end", Some(policy))?),
         })
     }

@@ -504,6 +504,13 @@ declare_rpcs! {
             roles: RoleRule::READ_GOVERNANCE, permission: Permission::EXPLAIN_PATIENT, check: Handler,
             effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
         }
+        /// Returns the studies and buckets that a disaster recovery must copy next.
+        ListNearline = "/pacsvault.admin.v1.Governance/ListNearline" {
+            request: Box<v1::ListNearlineRequest> as Generated,
+            reply: Box<v1::ListNearlineResponse> as Generated,
+            roles: RoleRule::READ_GOVERNANCE, permission: Permission::OPERATE, check: Handler,
+            effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
+        }
         /// Returns one page of the changes that await a decision after a rewind.
         ListReviewItems = "/pacsvault.admin.v1.Governance/ListReviewItems" {
             request: Box<v1::ListReviewItemsRequest> as Generated,

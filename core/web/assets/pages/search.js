@@ -138,6 +138,9 @@ function createRow(study, onSelect) {
   if (patient.issuer) row.querySelector(".id").append(createElement("small", patient.issuer));
   const labels = allValues(study, Tag.Label).join(", ");
   if (labels) row.querySelector(".description").append(createElement("small", `Labels: ${labels}`));
+  if (stringValue(study, Tag.InstanceAvailability) === "NEARLINE") {
+    row.querySelector(".description").append(createElement("small", "Nearline: opens after it is copied from the backup"));
+  }
   if (study[Tag.OpenConflicts]) {
     row.querySelector(".name").append(createElement("small", "Review open", { className: "flag" }));
   }

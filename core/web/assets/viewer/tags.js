@@ -93,5 +93,6 @@ export const Tag = {
   PixelData: "7FE00010",
   // Private attributes, which the gateway adds to search results.
   Label: "70711001",
+  InstanceAvailability: "00080056",
   OpenConflicts: "70711002",
 };

@@ -63,6 +63,8 @@ impl Server {
         without_empty_elements(json!({
             "resourceType": "ImagingStudy",
             "id": uid,
+            "meta": text(study, tags::INSTANCE_AVAILABILITY)
+                .map(|code| json!({"tag": [{"system": DICOM_CODES, "code": code}]})),
             "contained": [self.endpoint()],
             "identifier": [
                 {"system": UID_SYSTEM, "value": format!("{OID_PREFIX}{uid}")},

@@ -25,10 +25,10 @@ use prost::Message;
 use crate::{
     backup::reports,
     identity::export,
-    keys,
+    keys, nearline,
     object_changes::{self, Position},
     overlay::Overlay,
-    retention,
+    rejections, retention,
     tables::{Table, parse_scope, read_message},
     tiering,
 };
@@ -70,7 +70,18 @@ pub(crate) fn record_entry(overlay: &mut Overlay<'_>, at: Position) -> Result<()
         };
         Some((feed_of(tenant), name))
     };
-    let changes = BTreeSet::from_iter(overlay.journaled_rows().iter().filter_map(feed_and_name));
+    // A rejection also changes how a backup describes its study.
+    let rejected_study = |row: &Vec<u8>| {
+        let key = row.strip_prefix(&[keys::TABLES, Table::Rejection as u8])?;
+        let mut fields = key.split(|byte| *byte == 0);
+        let feed = feed_of(fields.next()?);
+        Some((feed, [&[COLLECTION_MARKER], fields.next()?, &[0]].concat()))
+    };
+    let rows = overlay.journaled_rows().iter();
+    let changes = BTreeSet::from_iter(
+        rows.flat_map(|row| [feed_and_name(row), rejected_study(row)])
+            .flatten(),
+    );
     let is_setting = |row: &Vec<u8>| {
         SETTINGS_TABLES
             .iter()
@@ -137,6 +148,7 @@ fn describe(view: &dyn View, scope: &ObjectScope) -> Result<ChangedCollection, E
         required("collection", scope.collection.as_ref())?,
     );
     let totals: v1::CollectionRecord = read_message(view, &row)?.unwrap_or_default();
+    let hidden = rejections::hidden_instances(view, scope, None)?;
     Ok(ChangedCollection {
         scope: scope.to_string(),
         objects: totals.objects,
@@ -144,5 +156,7 @@ fn describe(view: &dyn View, scope: &ObjectScope) -> Result<ChangedCollection, E
         changed_index: totals.changed_index,
         dates: retention::retention(view, scope)?.dates,
         placement: Some(tiering::export(view, scope)?),
+        hidden_instances: hidden.iter().map(ToString::to_string).collect(),
+        is_nearline: nearline::is_nearline(view, scope)?,
     })
 }

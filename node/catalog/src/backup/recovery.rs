@@ -4,13 +4,13 @@
 //! # Invariants
 //!
 //! - A recovery starts once, in a cluster that has never stored anything. Its steps are rejected
-//!   before it starts and after it ends, so they cannot change the history of a cluster in use.
-//! - During a recovery, only the operator who started it has roles, the policy cannot change, and
-//!   only disposable versions, such as the parts of multipart uploads, can be deleted.
+//!   before it starts. After the cluster has been opened, they can change only what is still
+//!   [`nearline`], so they cannot change any other history.
+//! - Until then, only the operator who started it has roles, and the policy cannot change.
 //! - The cluster continues the audit log from the backup. The old records keep their numbers and
 //!   bytes, so the old checkpoints stay valid. The few records that this cluster has already
 //!   written are renumbered to follow them, and are otherwise unchanged.
-//! - A recovery ends only when the audit log begins with the records whose root hash was given at
+//! - The cluster is opened only when the audit log begins with the records whose root hash was given at
 //!   the start.
 //! - Every step is idempotent.
 
@@ -32,8 +32,9 @@ use crate::{
     backup::reports,
     buckets,
     context::CommandError,
+    copy_queue,
     derived::DerivedTables,
-    erasure, identity, keys, object_lock,
+    erasure, identity, keys, nearline,
     objects::{members::pack_id, read_object, read_version},
     overlay::Overlay,
     retention,
@@ -49,6 +50,8 @@ use crate::{
 const LOCAL_RECORDS_MAX: u64 = 10_000;
 /// The action under which the steps of a recovery appear in the audit log.
 const AUDIT_ACTION: &str = "recover";
+/// The roles that the copy of the content needs.
+const COPY_ROLES: [&str; 4] = ["reader", "writer", "curator", "operator"];
 
 /// Returns whether a recovery expects the object to get a version later than `current`. If so, a
 /// write of the object must create a version even if its content is unchanged.
@@ -90,6 +93,7 @@ pub(crate) fn apply(
                 root,
                 blocked,
                 is_rehearsal,
+                snapshot,
             },
             None,
         ) => {
@@ -100,6 +104,8 @@ pub(crate) fn apply(
                     records: *records,
                     root: copy_bytes(&root.0),
                     is_rehearsal: *is_rehearsal,
+                    snapshot: snapshot.clone(),
+                    operator: txn.context.origin.principal.to_string(),
                     ..Default::default()
                 },
             );
@@ -116,9 +122,37 @@ pub(crate) fn apply(
             ));
         }
         (RecoveryStep::End(_), Some(state)) if state.ended => None,
-        (_, None | Some(v1::RecoveryRecord { ended: true, .. })) => {
-            return Err(rejected("no disaster recovery is in progress"));
+        (RecoveryStep::Request(scope), _) => copy_queue::request(txn, scope).map(|()| None)?,
+        (RecoveryStep::RequestObject(key), _) => {
+            nearline::request_object(txn.overlay, key).map(|()| None)?
         }
+        (RecoveryStep::Copied(scope), Some(_)) if !nearline::is_nearline(txn.overlay, scope)? => {
+            None
+        }
+        (_, None) => return Err(rejected("no disaster recovery is in progress")),
+        (_, Some(state)) if state.ended && !is_part_of_copy(txn, step)? => {
+            return Err(rejected(format!(
+                "the cluster is open, so a recovery can only copy nearline content, as {}",
+                state.operator
+            )));
+        }
+        (RecoveryStep::Nearline(scope, record), Some(mut state)) => {
+            copy_queue::add(txn, &mut state, scope, record)?;
+            store(txn.overlay, &state);
+            None
+        }
+        (RecoveryStep::Failed(scope), Some(_)) => {
+            copy_queue::record_failure(txn, scope).map(|()| None)?
+        }
+        (RecoveryStep::CopiedObject(key) | RecoveryStep::FailedObject(key), Some(_)) => {
+            nearline::end_object_request(
+                txn.overlay,
+                key,
+                matches!(step, RecoveryStep::CopiedObject(_)),
+            );
+            None
+        }
+        (RecoveryStep::Copied(scope), Some(state)) => complete_copy(txn, access, state, scope)?,
         (RecoveryStep::Log(lines), Some(state)) => {
             import_audit_records(txn, state, lines).map(|()| None)?
         }
@@ -164,6 +198,17 @@ pub(crate) fn apply(
                 )
             })
         }
+        (RecoveryStep::Skip(key, version), Some(_))
+            if key.study().is_some()
+                && nearline::is_nearline(txn.overlay, &ObjectScope::containing(key))? =>
+        {
+            // The earlier versions must be stored first.
+            let row = Table::NearlineDeletedVersion.key(&[&keys::object_name(key)]);
+            let number = version.0.to_be_bytes().to_vec();
+            let highest = txn.overlay.get(&row)?.unwrap_or_default().max(number);
+            txn.overlay.put(row, highest);
+            None
+        }
         (RecoveryStep::Skip(key, version), Some(_)) => {
             skip_versions(txn, open_packs, key, version.0).map(|()| None)?
         }
@@ -196,13 +241,17 @@ pub(crate) fn apply(
         (RecoveryStep::Placement(study, placement), Some(_)) => {
             tiering::import(txn, study, placement).map(|()| None)?
         }
-        (RecoveryStep::End(policy), Some(state)) => {
+        (RecoveryStep::End(policy), Some(mut state)) => {
             if state.inherited < state.records {
                 return Err(rejected(
                     "cannot finish the recovery: the audit log has not been fully restored",
                 ));
             }
-            replace_policy(txn, access, policy.message().clone())?;
+            let mut policy = policy.message().clone();
+            if state.nearline > 0 {
+                state.added_roles = add_copy_roles(&mut policy, &state.operator);
+            }
+            replace_policy(txn, access, policy)?;
             store(
                 txn.overlay,
                 &v1::RecoveryRecord {
@@ -215,11 +264,73 @@ pub(crate) fn apply(
             update_state(txn.overlay, |state| {
                 state.history_millis = txn.context.time.0
             })?;
-            Some(AuditEvent::new(AUDIT_ACTION, None, "completed"))
+            Some(AuditEvent::new(AUDIT_ACTION, None, "opened"))
         }
     };
     event.into_iter().for_each(|event| txn.record(event));
     Ok(())
+}
+
+fn is_part_of_copy(txn: &Txn<'_, '_>, step: &RecoveryStep) -> Result<bool, Error> {
+    step.copied_scope()
+        .map_or(Ok(false), |scope| nearline::is_restoring(txn, &scope))
+}
+
+fn is_operator_grant(grant: &v1::Grant, operator: &str) -> bool {
+    grant.subject == operator && grant.tenant == WILDCARD && grant.unattended
+}
+
+/// Grants `operator` those of [`COPY_ROLES`] that it lacks, and returns them.
+fn add_copy_roles(policy: &mut v1::Policy, operator: &str) -> Vec<String> {
+    let mut roles = COPY_ROLES.map(str::to_owned).to_vec();
+    let mut grants = policy.grants.iter_mut();
+    match grants.find(|grant| is_operator_grant(grant, operator)) {
+        Some(grant) => {
+            roles.retain(|role| !grant.roles.contains(role));
+            grant.roles.extend_from_slice(&roles);
+        }
+        None => policy.grants.push(v1::Grant {
+            subject: operator.to_owned(),
+            tenant: WILDCARD.to_owned(),
+            roles: roles.clone(),
+            unattended: true,
+        }),
+    }
+    roles
+}
+
+/// Makes a study or bucket readable. After the last one, the operator loses the added roles.
+fn complete_copy(
+    txn: &mut Txn<'_, '_>,
+    access: &mut Access,
+    mut state: v1::RecoveryRecord,
+    scope: &ObjectScope,
+) -> Result<Option<AuditEvent<'static>>, CommandError> {
+    let name_start = Table::NearlineDeletedVersion.key(&[]).len();
+    let deleted = Table::NearlineDeletedVersion.scope_key(scope);
+    for (row, number) in scan_prefix(txn.overlay, deleted, usize::MAX)? {
+        let number = u32::from_be_bytes(parse_fixed("version", &number)?);
+        raise_highest_version(txn.overlay, &row[name_start..], number)?;
+        txn.overlay.delete(row);
+    }
+    copy_queue::remove(txn, &mut state, scope)?;
+    store(txn.overlay, &state);
+    if state.nearline > 0 || !state.ended {
+        return Ok(None);
+    }
+    let mut policy = txn.policy.message().clone();
+    policy.grants.retain_mut(|grant| {
+        if is_operator_grant(grant, &state.operator) {
+            grant.roles.retain(|role| !state.added_roles.contains(role));
+        }
+        !grant.roles.is_empty()
+    });
+    let detail = match replace_policy(txn, access, policy) {
+        Ok(()) => "completed",
+        Err(CommandError::Rejected(_)) => "completed; the added roles could not be revoked",
+        Err(fatal) => return Err(fatal),
+    };
+    Ok(Some(AuditEvent::new(AUDIT_ACTION, None, detail)))
 }
 
 /// Checks that the cluster is empty, and installs a policy that grants roles only to the caller.
@@ -357,11 +468,19 @@ pub(crate) fn skip_versions(
     if keys::is_pack_name(&name) {
         return Err(rejected("the key is reserved for packs"));
     }
-    let object = read_object(txn.overlay, &name)?.unwrap_or_default();
     open_packs.check_none_in(&ObjectScope::containing(key))?;
+    Ok(raise_highest_version(txn.overlay, &name, highest_version)?)
+}
+
+fn raise_highest_version(
+    overlay: &mut Overlay<'_>,
+    name: &[u8],
+    highest_version: u32,
+) -> Result<(), Error> {
+    let object = read_object(overlay, name)?.unwrap_or_default();
     if object.highest_version < highest_version {
-        txn.overlay.put(
-            keys::object(&name),
+        overlay.put(
+            keys::object(name),
             encode_framed(&v1::ObjectRecord {
                 highest_version,
                 ..object
@@ -371,7 +490,7 @@ pub(crate) fn skip_versions(
     Ok(())
 }
 
-/// Restores the original commit time, writer and settings of versions within one study or bucket.
+/// Restores the original commit time and writer of versions within one study.
 fn backdate(
     txn: &mut Txn<'_, '_>,
     derived: &mut DerivedTables,
@@ -381,25 +500,13 @@ fn backdate(
         .first()
         .map(|first| ObjectScope::containing(&first.key));
     for RecoveredVersion {
-        key,
-        version,
-        time,
-        settings,
-        ..
+        key, version, time, ..
     } in versions
     {
         if scope != Some(ObjectScope::containing(key)) || *time > txn.context.time {
             return Err(rejected(
-                "cannot restore version history: the versions belong to different studies or \
-                 buckets, or have timestamps in the future; check the cluster's clock",
-            ));
-        }
-        if settings.as_ref().is_some_and(|settings| {
-            key.object_name().is_none() || settings.tags.len() > object_lock::TAGS_BYTES_MAX
-        }) {
-            return Err(rejected(
-                "cannot restore version history: a version outside a bucket has Object Lock \
-                 settings or tags, or its tags are too large",
+                "cannot restore version history: the versions belong to different studies, or \
+                 have timestamps in the future; check the cluster's clock",
             ));
         }
         if read_version(txn.overlay, &keys::object_name(key), *version)?.is_none() {
@@ -423,7 +530,7 @@ fn backdate(
     }))
 }
 
-/// Restores the time, origin and settings of one version, and returns whether they have changed. If
+/// Restores the time and origin of one version, and returns whether they have changed. If
 /// a packed version changes, it gets a row of its own, which takes precedence over its chunk entry.
 fn backdate_version(
     overlay: &mut Overlay<'_>,
@@ -435,10 +542,6 @@ fn backdate_version(
     let mut after = v1::StoredVersion {
         time_millis: recovered.time.0,
         origin: Some((&recovered.origin).into()),
-        settings: recovered
-            .settings
-            .clone()
-            .or_else(|| before.settings.clone()),
         ..before.clone()
     };
     // Packing drops the request ID of an instance, so a repeated step must not restore it.
@@ -450,9 +553,6 @@ fn backdate_version(
     }
     if before.deleted.is_some() || after == before {
         return Ok(false);
-    }
-    if let Some(settings) = &after.settings {
-        object_lock::schedule_expiry(overlay, settings)?;
     }
     let mut object = required("object", read_object(overlay, &name)?)?;
     if object

@@ -262,6 +262,9 @@ pub(crate) fn on_change(overlay: &mut Overlay<'_>, now: WallMillis) -> Result<()
 
 /// Returns [`v1::JobReportRecord::unsaved_since_millis`] after a backup that began at `started_millis`.
 fn unsaved_since(view: &dyn View, started_millis: u64) -> Result<u64, Error> {
+    if let Some(recovery) = crate::state::recovery(view)?.filter(|recovery| recovery.changed > 0) {
+        return Ok(recovery.changed_since_millis.min(started_millis));
+    }
     let last_change = view.get(&Table::LastChange.key(&[]))?;
     let last_change = last_change.map_or(Ok([0; 8]), |bytes| parse_fixed("time", &bytes))?;
     let has_changed = u64::from_be_bytes(last_change) >= started_millis;

@@ -38,7 +38,7 @@ use crate::{
     context::{CommandContext, CommandError, not_allowed},
     deletion,
     durability::DurabilityChecker,
-    key_rotation, keys,
+    history, key_rotation, keys, nearline,
     object_lock::{
         self, active_retention, check_settings, initial_settings, mode_name, retention_error,
         schedule_expiry,
@@ -277,6 +277,25 @@ pub(crate) fn put(
         return Err(Rejection::Malformed(reason).into());
     }
     key_rotation::check_not_retired(txn.overlay, commit)?;
+    if let Some(original) = &options.original {
+        let assessment = durability.assess(layout, commit, latest_profile);
+        let unused = v1::ObjectRecord::default();
+        let new = next_version(
+            layout,
+            txn.context,
+            commit,
+            &unused,
+            latest_profile,
+            assessment,
+        )?;
+        return recover(
+            txn,
+            versions,
+            new,
+            original,
+            options.settings.clone().unwrap_or_default(),
+        );
+    }
     let is_part = is_part(put)?;
     let scope = ObjectScope::containing(&commit.key);
     let name = keys::object_name(&commit.key);
@@ -285,7 +304,7 @@ pub(crate) fn put(
         .upload
         .iter()
         .try_for_each(|upload| check_upload_exists(txn.overlay, &scope, upload))?;
-    let object = read_object(txn.overlay, &name)?.unwrap_or_default();
+    let object = nearline::object_for_write(txn.overlay, &commit.key)?;
     check_expected_version(&object, options.expected)?;
     let versioning = if is_part {
         v1::Versioning::Never
@@ -337,6 +356,67 @@ pub(crate) fn put(
             }),
         );
     }
+    Ok(Outcome::Committed {
+        version: Box::new(committed),
+        created: true,
+    })
+}
+
+/// Stores a version of a nearline bucket again. It becomes current only if the object has no current
+/// version, so the copy job must begin with the one that was current.
+fn recover(
+    txn: &mut Txn<'_, '_>,
+    versions: &mut Versions,
+    new: CommittedVersion,
+    original: &v1::OriginalVersion,
+    settings: v1::VersionSettings,
+) -> Result<Outcome, CommandError> {
+    let key = &new.commit.key.clone();
+    let version = VersionNumber(original.version);
+    if key.object_name().is_none() || !nearline::is_restoring_key(txn, key)? {
+        return Err(
+            not_allowed("only a disaster recovery can choose the number of a version").into(),
+        );
+    }
+    if version.0 == 0
+        || original.time_millis > txn.context.time.0
+        || settings.tags.len() > object_lock::TAGS_BYTES_MAX
+    {
+        return Err(not_allowed("the version has no number, too many tags or a time in the future; check the cluster's clock").into());
+    }
+    let name = keys::object_name(key);
+    if read_version(txn.overlay, &name, version)?.is_some() {
+        return Err(Rejection::PreconditionFailed(format!(
+            "version {version} has already been stored"
+        ))
+        .into());
+    }
+    let committed = CommittedVersion {
+        version,
+        highest_version: Some(VersionNumber(original.highest_version))
+            .filter(|highest| *highest > version),
+        time: WallMillis(original.time_millis),
+        origin: parse("origin", original.origin.clone()).map_err(not_allowed)?,
+        settings,
+        ..new
+    };
+    versions.insert_version(txn, &name, &committed)?;
+    if original.highest_version > 0 {
+        history::set_first_version(txn.overlay, &name, version)?;
+    }
+    let current = read_object(txn.overlay, &name)?.and_then(|object| object.current);
+    let replaced = Vec::from_iter(read_version(txn.overlay, &name, version)?);
+    if committed.settings.is_null
+        && current.is_some_and(|current| current.version != version.0 && is_null_version(&current))
+    {
+        // A new write has replaced this version. If it cannot be deleted, it is kept as after a restore.
+        match deletion::admit_deletion(txn, key, &replaced) {
+            Ok(()) => deletion::move_to_trash(txn, versions, key, replaced)?,
+            Err(CommandError::Rejected(_)) => {}
+            Err(fatal) => return Err(fatal),
+        }
+    }
+    objects::keep_one_null(txn.overlay, &name)?;
     Ok(Outcome::Committed {
         version: Box::new(committed),
         created: true,

@@ -26,7 +26,7 @@ use crate::{
     audit::AuditEvent,
     audit_batches,
     context::CommandError,
-    evaluation_queue, keys, object_lock,
+    evaluation_queue, keys, nearline, object_lock,
     objects::{is_protected, noncurrent_versions, precedence, read_object},
     purged_studies, retention, review,
     state::{recovery_blocker, state},
@@ -56,6 +56,9 @@ pub(crate) fn authorize(
     }
     if let Some(reason) = recovery_blocker(txn.overlay)? {
         return Err(Rejection::Retained(reason).into());
+    }
+    if let Some(rejection) = nearline::deletion_blocker(txn.overlay, scope)? {
+        return Err(rejection.into());
     }
     review::check_deletable(txn, scope)?;
     Ok(approval::require(txn, "expunging data")?)

@@ -25,7 +25,7 @@ pub use self::{
     log::{CursorError, next_expiry, read},
     stability::next_stability_check,
 };
-use crate::{objects::object_count, provenance, state, txn::Txn};
+use crate::{nearline, objects::object_count, provenance, txn::Txn};
 
 /// Records that the origin of `txn` has stored the instances `keys` of one series in one write. The
 /// caller must omit instances that a rejection hides.
@@ -36,10 +36,10 @@ pub(crate) fn record_stored(txn: &mut Txn<'_, '_>, keys: &[&ObjectKey]) -> Resul
     let Some(first) = keys.first() else {
         return Ok(());
     };
-    if !is_recording(txn)? {
+    let study = ObjectScope::containing(first);
+    if !is_recording(txn, &study)? {
         return Ok(());
     }
-    let study = ObjectScope::containing(first);
     let imported = provenance::is_migrating(txn, &study)?;
     provenance::on_stored(txn, &study)?;
     stability::on_stored(txn, &study, imported)?;
@@ -63,7 +63,7 @@ pub(crate) fn record_instance(
     instance: &Uid,
     kind: FeedEventType,
 ) -> Result<(), Error> {
-    if !is_recording(txn)? {
+    if !is_recording(txn, study)? {
         return Ok(());
     }
     if kind == FeedEventType::Restored {
@@ -84,7 +84,7 @@ pub(crate) fn record_study(
     kind: FeedEventType,
 ) -> Result<(), Error> {
     let is_relevant = kind == FeedEventType::Erased || object_count(txn.overlay, study)? > 0;
-    if study.study().is_none() || !is_relevant || !is_recording(txn)? {
+    if study.study().is_none() || !is_relevant || !is_recording(txn, study)? {
         return Ok(());
     }
     let event = new_event(txn, study, kind)?;
@@ -121,8 +121,8 @@ pub(crate) fn tick(txn: &mut Txn<'_, '_>) -> Result<(), Error> {
 
 /// Returns `false` while a recovery stores the existing studies again. The catalog has no policy
 /// while it is rebuilt from the volumes, and no client can access data before the first policy.
-fn is_recording(txn: &Txn<'_, '_>) -> Result<bool, Error> {
-    Ok(txn.policy.message().version > 0 && state::recovery_blocker(txn.overlay)?.is_none())
+fn is_recording(txn: &Txn<'_, '_>, study: &ObjectScope) -> Result<bool, Error> {
+    Ok(txn.policy.message().version > 0 && !nearline::is_restoring(txn, study)?)
 }
 
 fn new_event(

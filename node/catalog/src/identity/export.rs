@@ -13,9 +13,8 @@ use pacsvault_model::{
     wire::{decode_framed, parse_fixed, parse_text},
 };
 
-use super::hold_studies;
 use crate::{
-    conflicts, labels, patient_holds, patients, rejections, retention, studies,
+    conflicts, labels, patient_holds, patients, rejections,
     tables::{Table, scan_prefix},
     txn::Txn,
 };
@@ -100,24 +99,19 @@ pub(crate) fn read_set(
     Ok(records)
 }
 
-/// Stores `records`. The order of this step and the recovery of the content does not matter.
+/// Stores `records`. This must precede the studies, whose assessment applies the records.
 pub(crate) fn import(
     txn: &mut Txn<'_, '_>,
     tenant: &Tenant,
     records: &[IdentityRecord],
 ) -> Result<(), Error> {
-    let mut changed_studies = Vec::new();
     for record in records {
         match record {
             IdentityRecord::Patient(patient, record) => {
                 patients::store_record(txn.overlay, tenant, patient, Some(record))?;
-                let members = patients::with_aliases(txn.overlay, tenant, patient)?;
-                changed_studies.extend(patients::studies_of(txn.overlay, tenant, &members)?);
-                hold_studies(txn, tenant, patient, &[])?;
             }
             IdentityRecord::Hold(hold) => {
                 patient_holds::insert(txn.overlay, tenant, hold)?;
-                hold_studies(txn, tenant, &parse_fixed("patient", &hold.patient)?, &[])?;
             }
             IdentityRecord::Rejection {
                 study,
@@ -126,22 +120,15 @@ pub(crate) fn import(
             } => {
                 let study = ObjectScope::for_study(tenant, study.clone());
                 rejections::store(txn.overlay, &study, instance, record);
-                changed_studies.push(study);
             }
             IdentityRecord::Labels(study, record) => {
                 let study = ObjectScope::for_study(tenant, study.clone());
                 labels::store(txn.overlay, &study, record);
-                changed_studies.push(study);
             }
             IdentityRecord::AcceptedConflict(id) => {
                 conflicts::store_accepted(txn.overlay, tenant, *id)?;
             }
         }
-    }
-    changed_studies.dedup();
-    for study in changed_studies {
-        studies::mark_view_changed(txn.overlay, txn.context, &study)?;
-        retention::queue_recheck(txn.overlay, txn.context, &study)?;
     }
     Ok(())
 }

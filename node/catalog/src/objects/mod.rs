@@ -148,15 +148,17 @@ pub(crate) fn read_version_or_pack(
 ///
 /// Fails if the stored state is unreadable.
 pub fn tenants(view: &dyn View) -> Result<Vec<Tenant>, Error> {
-    let (mut from, to) = keys::all_objects();
-    let mut tenants = Vec::new();
-    while let Some((key, _)) = view.scan(&from, &to, 1)?.pop() {
-        let name = key[1..].split(|byte| *byte == 0).next().unwrap_or_default();
-        let tenant = pacsvault_model::wire::parse_text("tenant", &String::from_utf8_lossy(name))?;
-        from = keys::listing_range(&tenant, &ListScope::Everything).1;
-        tenants.push(tenant);
+    let mut tenants = std::collections::BTreeSet::new();
+    // A tenant whose content is all nearline has no objects yet.
+    for (mut from, to) in [keys::all_objects(), keys::all_collections()] {
+        while let Some((key, _)) = view.scan(&from, &to, 1)?.pop() {
+            let name = key[1..].split(|byte| *byte == 0).next().unwrap_or_default();
+            from = keys::prefix_range([&key[..1], name, &[0]].concat()).1;
+            let name = String::from_utf8_lossy(name);
+            tenants.insert(pacsvault_model::wire::parse_text("tenant", &name)?);
+        }
     }
-    Ok(tenants)
+    Ok(Vec::from_iter(tenants))
 }
 
 /// Returns one page of `scope` in key order: either current versions, or one row per study or

@@ -28,14 +28,15 @@ use super::{
 use crate::{
     audit_batches,
     context::CommandError,
+    copy_queue,
     durability::DurabilityChecker,
     feed,
     instance_uids::{self, Claim},
-    keys,
+    keys, nearline,
     objects::{by_write_id, object_count, read_object},
     pack_usage,
     pending_packs::pending_pack,
-    rejections, state, storage_quota,
+    rejections, storage_quota,
     txn::Txn,
     validation::{already_committed, check_write_window, current_encoding},
     versions::Versions,
@@ -62,14 +63,14 @@ pub(crate) fn import(
     }
     let mut pack = check_pack(txn, durability, commit, manifest, commit.strict)?;
     if let Some(writer) = original_writer {
-        check_backdating(txn, manifest)?;
+        check_backdating(txn, &commit.key, manifest)?;
         pack.origin = writer.clone();
     }
     let study = ObjectScope::containing(&commit.key);
     let members = &manifest.members;
     let hidden_keys = hidden_keys(txn, &study, members)?;
     for key in &hidden_keys {
-        rejections::check_storable(txn.overlay, key)?;
+        rejections::check_storable(txn, key)?;
     }
     versions.open_packs.check_none_in(&study)?;
     check_new(txn, &study, members)?;
@@ -82,6 +83,7 @@ pub(crate) fn import(
     for key in hidden_keys {
         rejections::on_stored(txn, key)?;
     }
+    copy_queue::on_write(txn, &commit.key)?;
     record_in_feed(txn, &study, members)?;
     audit_batches::record_pack(txn, &study, members);
     Ok(Outcome::Committed {
@@ -160,8 +162,12 @@ fn check_form(commit: &CommitRecord, manifest: &PackManifest) -> Result<(), Reje
     Ok(())
 }
 
-fn check_backdating(txn: &Txn<'_, '_>, manifest: &PackManifest) -> Result<(), CommandError> {
-    if state::recovery_blocker(txn.overlay)?.is_none() {
+fn check_backdating(
+    txn: &Txn<'_, '_>,
+    key: &ObjectKey,
+    manifest: &PackManifest,
+) -> Result<(), CommandError> {
+    if !nearline::is_restoring_key(txn, key)? {
         return Err(malformed("no disaster recovery is in progress").into());
     }
     if manifest

@@ -80,7 +80,35 @@ impl Versions {
         let record = self.index_write(txn.overlay, name, committed)?;
         object_lock::schedule_expiry(txn.overlay, &committed.settings)?;
         tenant_usage::on_versions_added(txn.overlay, &commit.key.tenant, commit.size_bytes)?;
+        crate::copy_queue::on_write(txn, &commit.key)?;
         self.supersede(txn, &commit.key, name, &object, record)
+    }
+
+    /// Stores `committed` under its own number. It becomes current only if the object has no current version.
+    pub(crate) fn insert_version(
+        &mut self,
+        txn: &mut Txn<'_, '_>,
+        name: &[u8],
+        committed: &CommittedVersion,
+    ) -> Result<(), Error> {
+        let commit = &committed.commit;
+        let record = self.index_write(txn.overlay, name, committed)?;
+        object_lock::schedule_expiry(txn.overlay, &committed.settings)?;
+        tenant_usage::on_versions_added(txn.overlay, &commit.key.tenant, commit.size_bytes)?;
+        let before = crate::objects::read_object(txn.overlay, name)?.unwrap_or_default();
+        if before.current.is_some() {
+            txn.overlay.put(
+                keys::version(name, committed.version),
+                encode_framed(&record),
+            );
+        }
+        let after = v1::ObjectRecord {
+            highest_version: before
+                .highest_version
+                .max(record.highest_version.unwrap_or(record.version)),
+            current: before.current.clone().or(Some(record)),
+        };
+        self.store_object(txn, &commit.key, &before, &after)
     }
 
     /// Stores `repaired` in place of the current version of `object`, whose shards are lost.

@@ -563,19 +563,18 @@ fn attacks() -> Vec<(&'static str, Vec<Command>)> {
         media_type: media_type.into(),
         ..commit_record(&object("a"), "", write_id_at(START, 2))
     };
-    let settings = Some(v1::VersionSettings::default());
     let stored = RecoveredVersion {
         key: object_key.clone(),
         version: VersionNumber(1),
         time: WallMillis(7),
         origin: origin(),
-        settings,
     };
     let begin = RecoveryStep::Begin {
         records: 0,
         root: Digest::of(b""),
         blocked: Vec::new(),
         is_rehearsal: false,
+        snapshot: String::new(),
     };
     let recovery = [
         begin,

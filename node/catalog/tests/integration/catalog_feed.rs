@@ -458,6 +458,7 @@ fn recovery_starts_a_new_feed() {
         root: audit::tree(&lost.replica.state, 0).unwrap().root(),
         blocked: Vec::new(),
         is_rehearsal: false,
+        snapshot: String::new(),
     }));
     from_backup.store("", KEYS[0]);
     from_backup.apply(GovernanceCommand::Recover(RecoveryStep::End(

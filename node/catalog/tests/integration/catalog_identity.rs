@@ -626,7 +626,7 @@ fn merge_queues_the_studies_whose_conflicts_refer_to_the_patient() {
 }
 
 #[test]
-fn recovery_restores_the_identity_records_before_or_after_the_studies() {
+fn recovery_restores_the_identity_records_before_the_studies() {
     let mut old = Catalog::new();
     old.merge(1, 2);
     old.hold(2);
@@ -641,39 +641,23 @@ fn recovery_restores_the_identity_records_before_or_after_the_studies() {
     });
     assert_eq!(old.export().concat().len(), 6);
     let records = audit::size(&old.replica.state).unwrap();
-    for are_studies_first in [false, true] {
-        let mut new = Catalog::new();
-        new.recover(RecoveryStep::Begin {
-            records,
-            root: audit::tree(&old.replica.state, records).unwrap().root(),
-            blocked: Vec::new(),
-            is_rehearsal: false,
-        });
-        let recover_study = |catalog: &mut Catalog| {
-            let operator = Origin {
-                principal: "operator/admin".parse().unwrap(),
-                ..origin()
-            };
-            let record = commit_record(&instance_key(1), "pixels", write_id_at(START, 1));
-            let proposal = Proposal::new(operator, [Command::Commit(Box::new(record))]);
-            let outcomes = catalog.replica.propose(catalog.now().0 + 1, proposal);
-            assert!(is_accepted(&outcomes[0]), "{outcomes:?}");
-            catalog.assess(1, 1, vec![finding(7, "")]);
-        };
-        if are_studies_first {
-            recover_study(&mut new);
-        }
-        for page in old.export() {
-            new.recover(RecoveryStep::Identity(tenant(), page));
-        }
-        if !are_studies_first {
-            recover_study(&mut new);
-        }
-        assert_eq!(new.export(), old.export());
-        assert_eq!(new.studies_of_group(2), [scope(1)]);
-        assert!(new.is_held(1));
-        assert_eq!(new.open_conflicts(), 0);
+    let mut new = Catalog::new();
+    new.recover(RecoveryStep::Begin {
+        records,
+        root: audit::tree(&old.replica.state, records).unwrap().root(),
+        blocked: Vec::new(),
+        is_rehearsal: false,
+        snapshot: String::new(),
+    });
+    for page in old.export() {
+        new.recover(RecoveryStep::Identity(tenant(), page));
     }
+    new.recover(RecoveryStep::Nearline(scope(1), Default::default()));
+    new.assess(1, 1, vec![finding(7, "")]);
+    assert_eq!(new.export(), old.export());
+    assert_eq!(new.studies_of_group(2), [scope(1)]);
+    assert!(new.is_held(1));
+    assert_eq!(new.open_conflicts(), 0);
 }
 
 #[test]
@@ -710,7 +694,7 @@ fn export_after_a_cursor_returns_only_what_has_changed() {
     catalog.assess(1, 1, Vec::new());
     assert_eq!(next(&catalog), (vec![1], vec![]));
     catalog.reject(RejectionReason::Quality, None, INSTANCE);
-    assert_eq!(next(&catalog), (vec![], vec![1]));
+    assert_eq!(next(&catalog), (vec![1], vec![1]));
     catalog.erase(1);
     assert_eq!(next(&catalog), (vec![0], vec![0]));
     assert_eq!(next(&catalog), (vec![], vec![]));

@@ -372,6 +372,7 @@ fn begin_recovery() -> Command {
         root: audit::tree(&Replica::new().state, 0).unwrap().root(),
         blocked: Vec::new(),
         is_rehearsal: false,
+        snapshot: String::new(),
     };
     GovernanceCommand::Recover(begin).into()
 }
@@ -422,7 +423,6 @@ fn disaster_recovery_backdates_only_the_named_member() {
             version: VersionNumber(1),
             time: WallMillis(7),
             origin: origin(),
-            settings: None,
         },
     ])));
     let mut operator = origin();

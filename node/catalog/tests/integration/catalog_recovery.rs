@@ -3,26 +3,22 @@
 
 use crate::catalog_support::{Replica, START, commit_record, key, origin, write_id_at};
 use bytes::Bytes;
-use pacsvault_catalog::{audit, objects::lookup};
+use pacsvault_catalog::{
+    audit, nearline,
+    objects::{lookup, visible_versions},
+};
 use pacsvault_model::catalog::command::GovernanceCommand;
 use pacsvault_model::catalog::recovery::{RecoveredVersion, RecoveryStep};
-use pacsvault_model::catalog::{Command, Outcome};
+use pacsvault_model::catalog::{Command, Outcome, buckets::Put};
 use pacsvault_model::ids::{ObjectScope, VersionNumber, WallMillis};
-use pacsvault_model::origin::Origin;
+use pacsvault_model::origin::{Origin, RequestId};
 use pacsvault_model::policy::Policy;
-use pacsvault_model::wire::{Proposal, copy_bytes};
+use pacsvault_model::wire::{Proposal, copy_bytes, v1};
 
 const KEY: &str = "main/1.2/1.3/1.4";
 
 fn is_accepted(replica: &mut Replica, command: impl Into<Command>) -> bool {
-    let operator = Origin {
-        principal: "operator/admin".parse().unwrap(),
-        ..origin()
-    };
-    !matches!(
-        replica.propose(START, Proposal::new(operator, [command.into()]))[0],
-        Outcome::Rejected(_)
-    )
+    is_accepted_from(replica, "operator/admin", "other", command.into())
 }
 
 fn accepts_step(replica: &mut Replica, step: RecoveryStep) -> bool {
@@ -69,6 +65,7 @@ fn begin_step(old: &Replica) -> RecoveryStep {
         root: audit::tree(&old.state, records).unwrap().root(),
         blocked: Vec::new(),
         is_rehearsal: false,
+        snapshot: String::new(),
     }
 }
 
@@ -78,7 +75,6 @@ fn backdate_step() -> RecoveryStep {
         version: VersionNumber(3),
         time: WallMillis(7),
         origin: origin(),
-        settings: None,
     }])
 }
 
@@ -224,4 +220,220 @@ fn history_can_be_rewritten_only_during_recovery_of_an_empty_cluster() {
             && !accepts_step(&mut new, RecoveryStep::Log(Vec::new()))
     );
     assert!(is_accepted(&mut new, delete));
+}
+
+const STUDIES: [&str; 3] = ["main/1.1", "main/1.2", "main/1.3"];
+
+/// Returns an open cluster in which [`STUDIES`], from the oldest to the newest, and a bucket are nearline.
+fn cluster_with_nearline_content() -> Replica {
+    let old = cluster_with_holds(1);
+    let mut replica = Replica::with_cluster();
+    let nearline = (1..).zip(STUDIES.into_iter().chain(["main/@files"]));
+    let nearline = nearline.map(|(stored_millis, scope)| {
+        let record = v1::NearlineRecord {
+            stored_millis,
+            highest_version: 7,
+            ..Default::default()
+        };
+        RecoveryStep::Nearline(scope.parse().unwrap(), record)
+    });
+    let rules = [begin_step(&old), RecoveryStep::Log(audit_lines(&old, None))];
+    let last = [
+        RecoveryStep::Skip(key(KEY), VersionNumber(5)),
+        RecoveryStep::End(Policy::fallback()),
+    ];
+    for step in rules.into_iter().chain(nearline).chain(last) {
+        assert!(accepts_step(&mut replica, step));
+    }
+    replica
+}
+
+fn is_accepted_from(
+    replica: &mut Replica,
+    principal: &str,
+    request: &str,
+    command: Command,
+) -> bool {
+    let origin = Origin::new(
+        principal.parse().unwrap(),
+        RequestId::parse(request).unwrap(),
+    );
+    let outcomes = replica.propose(START, Proposal::new(origin, [command]));
+    !matches!(outcomes[0], Outcome::Rejected(_))
+}
+
+fn job_applies(replica: &mut Replica, step: RecoveryStep) -> bool {
+    let command = GovernanceCommand::Recover(step).into();
+    is_accepted_from(replica, "operator/admin", RequestId::RECOVERY, command)
+}
+
+#[test]
+fn nearline_studies_are_queued_by_request_then_by_age() {
+    let mut replica = cluster_with_nearline_content();
+    let [oldest, middle, newest] = STUDIES;
+    let queue = |replica: &Replica| {
+        let items = nearline::front(&replica.state, STUDIES.len()).unwrap();
+        Vec::from_iter(items.into_iter().map(|item| item.scope))
+    };
+    assert_eq!(queue(&replica), [newest, middle, oldest, "main/@files"]);
+    assert!(job_applies(
+        &mut replica,
+        RecoveryStep::Request(oldest.parse().unwrap())
+    ));
+    assert!(job_applies(
+        &mut replica,
+        RecoveryStep::Failed(newest.parse().unwrap())
+    ));
+    assert_eq!(queue(&replica), [oldest, middle, newest, "main/@files"]);
+    let arrival = commit_record("main/1.3/1.4/1.5", "pixels", write_id_at(START, 1));
+    assert!(is_accepted(
+        &mut replica,
+        Command::Commit(Box::new(arrival))
+    ));
+    assert_eq!(queue(&replica), [oldest, newest, middle, "main/@files"]);
+}
+
+#[test]
+fn only_the_copy_job_changes_history_and_only_while_it_is_nearline() {
+    let mut replica = cluster_with_nearline_content();
+    let expect = || RecoveryStep::Expect(key(KEY), VersionNumber(3));
+    for (principal, request) in [
+        ("operator/admin", "other"),
+        ("operator/other", RequestId::RECOVERY),
+    ] {
+        let step = GovernanceCommand::Recover(expect()).into();
+        assert!(!is_accepted_from(&mut replica, principal, request, step));
+        assert!(!is_accepted_from(
+            &mut replica,
+            principal,
+            request,
+            original_put(1, 1)
+        ));
+    }
+    assert!(job_applies(&mut replica, expect()));
+    let write = |number| {
+        Command::Commit(Box::new(commit_record(
+            KEY,
+            "pixels",
+            write_id_at(START, number),
+        )))
+    };
+    assert!(is_accepted_from(
+        &mut replica,
+        "operator/admin",
+        RequestId::RECOVERY,
+        write(2)
+    ));
+    assert!(job_applies(&mut replica, backdate_step()));
+    let delete = || Command::Delete {
+        key: key(KEY),
+        version: None,
+    };
+    assert!(!is_accepted(&mut replica, delete()));
+
+    let copied = |scope: &str| RecoveryStep::Copied(scope.parse().unwrap());
+    assert!(job_applies(&mut replica, copied("main/1.2")));
+    assert!(!job_applies(&mut replica, backdate_step()));
+    assert!(is_accepted(&mut replica, delete()));
+    assert!(is_accepted(&mut replica, write(3)));
+    let current = lookup(&replica.state, &key(KEY), None).unwrap().unwrap();
+    assert_eq!(
+        current.version,
+        VersionNumber(6),
+        "deleted numbers are not reused"
+    );
+
+    let grants = |replica: &Replica| replica.machine.policy().message().grants.clone();
+    assert_ne!(grants(&replica), Policy::fallback().message().grants);
+    for scope in STUDIES.into_iter().chain(["main/@files"]) {
+        assert!(job_applies(&mut replica, copied(scope)));
+    }
+    assert_eq!(grants(&replica), Policy::fallback().message().grants);
+}
+
+const OBJECT: &str = "main/@files/a";
+
+/// Returns the write with which the copy job stores a version of [`OBJECT`].
+fn original_put(version: u32, highest_version: u32) -> Command {
+    let original = v1::OriginalVersion {
+        version,
+        time_millis: version.into(),
+        origin: Some((&origin()).into()),
+        highest_version,
+    };
+    let options = v1::PutOptions {
+        original: Some(original),
+        ..Default::default()
+    };
+    let commit = commit_record(
+        OBJECT,
+        "old",
+        write_id_at(START, (10 * highest_version + version).into()),
+    );
+    Command::Put(Box::new(Put { commit, options }))
+}
+
+#[test]
+fn write_to_a_nearline_bucket_has_the_same_result_at_any_point_of_the_copy() {
+    // Version 1 was made current again after version 2.
+    let copy = [original_put(1, 2), original_put(2, 0)];
+    for position in 0..=copy.len() + 1 {
+        let mut replica = cluster_with_nearline_content();
+        let job_writes = |replica: &mut Replica, write: &Command| {
+            is_accepted_from(
+                replica,
+                "operator/admin",
+                RequestId::RECOVERY,
+                write.clone(),
+            )
+        };
+        let (before, after) = copy.split_at(position.min(copy.len()));
+        let has_arrival = position <= copy.len();
+        assert!(before.iter().all(|write| job_writes(&mut replica, write)));
+        if has_arrival {
+            let write = commit_record(OBJECT, "new", write_id_at(START, 100));
+            assert!(is_accepted(&mut replica, Command::Commit(Box::new(write))));
+        }
+        assert!(after.iter().all(|write| job_writes(&mut replica, write)));
+
+        let current = lookup(&replica.state, &key(OBJECT), None).unwrap().unwrap();
+        assert_eq!(current.version.0, if has_arrival { 8 } else { 1 });
+        let count = visible_versions(&replica.state, &key(OBJECT))
+            .unwrap()
+            .len();
+        assert_eq!(count, 2 + usize::from(has_arrival));
+        let delete = Command::Delete {
+            key: key(OBJECT),
+            version: None,
+        };
+        assert!(is_accepted(&mut replica, delete));
+        assert!(
+            !job_writes(&mut replica, &original_put(1, 3)),
+            "a deleted version stays deleted"
+        );
+    }
+}
+
+#[test]
+fn overwritten_null_version_goes_to_the_trash_when_it_is_copied() {
+    let mut replica = cluster_with_nearline_content();
+    let arrival = Put {
+        commit: commit_record(OBJECT, "new", write_id_at(START, 100)),
+        options: v1::PutOptions::default(),
+    };
+    assert!(is_accepted(&mut replica, Command::Put(Box::new(arrival))));
+    let mut copy = original_put(1, 1);
+    if let Command::Put(put) = &mut copy {
+        put.options.settings.get_or_insert_default().is_null = true;
+    }
+    assert!(is_accepted_from(
+        &mut replica,
+        "operator/admin",
+        RequestId::RECOVERY,
+        copy
+    ));
+    assert_eq!(
+        visible_versions(&replica.state, &key(OBJECT)).unwrap(),
+        [VersionNumber(8)]
+    );
 }

@@ -550,6 +550,7 @@ fn disaster_recovery_ignores_an_undone_erasure() {
             root,
             blocked: Vec::new(),
             is_rehearsal: false,
+            snapshot: String::new(),
         },
         RecoveryStep::Log(lines),
     ];

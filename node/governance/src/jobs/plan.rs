@@ -35,7 +35,7 @@ use crate::{
     context::{Authorized, RequestContext},
     error::Error,
     expiry::{self, ExpiryDoubt},
-    patients,
+    nearline, patients,
     retention::explain_retention,
 };
 
@@ -69,6 +69,10 @@ pub async fn plan_job(
         .node
         .wait_for_acknowledged_writes(Some(&scope))
         .await?;
+    if request.kind() == JobKind::Expire {
+        nearline::require_complete_copy(context, "expire studies")?;
+    }
+    nearline::require_online(context, [&scope]).await?;
     let plan = match as_of {
         Some(time) => restore::plan(context.node, scope, WallMillis(time), request).await?,
         None if is_lost => plan_lost(context, scope.tenant).await?,
@@ -125,6 +129,9 @@ async fn plan_selected(
         ..Default::default()
     };
     let page = explain_retention(context, selection).await?.into_inner();
+    let statuses = page.statuses.iter().filter(|_| !uses_trash);
+    let selected = Vec::from_iter(statuses.filter_map(|status| status.scope.parse().ok()));
+    nearline::require_online(context, &selected).await?;
     let mut patient = None;
     if kind == JobKind::Erase && !request.patient.is_empty() {
         patient = Some(

@@ -18,6 +18,7 @@ pub struct Totals {
     pub size_bytes: u64,
     /// The time of the oldest version, in milliseconds since the Unix epoch.
     pub first_stored_millis: u64,
+    pub highest_version: u32,
 }
 
 impl Totals {
@@ -26,6 +27,7 @@ impl Totals {
             objects: self.objects.saturating_add(other.objects),
             size_bytes: self.size_bytes.saturating_add(other.size_bytes),
             first_stored_millis: self.first_stored_millis.min(other.first_stored_millis),
+            highest_version: self.highest_version.max(other.highest_version),
         }
     }
 }

@@ -13,6 +13,8 @@ const WRITE_MIB_MAX: u32 = 16;
 
 /// Permits must be acquired in the order of the methods.
 pub(super) struct Budget {
+    /// The number of files of a pack that are read concurrently, to hide the latency of the repository.
+    pub read_ahead_files: usize,
     metadata_reads: Semaphore,
     versions: Semaphore,
     writes: Semaphore,
@@ -22,10 +24,19 @@ pub(super) struct Budget {
 impl Budget {
     pub fn new(jobs: usize) -> Self {
         Self {
+            read_ahead_files: 4,
             metadata_reads: Semaphore::new(METADATA_READS_MAX),
             versions: Semaphore::new(VERSIONS_MAX as usize),
             writes: Semaphore::new(jobs),
             write_mib: Semaphore::new(TOTAL_WRITE_MIB),
+        }
+    }
+
+    /// Returns a budget with which a single study can use the whole bandwidth of the repository.
+    pub fn for_requests(jobs: usize) -> Self {
+        Self {
+            read_ahead_files: 64,
+            ..Self::new(jobs)
         }
     }
 

@@ -23,36 +23,43 @@ use std::{
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt, future::join_all, stream};
-use pacsvault_client::{Client, Source, import, recovery::StudyCopy, write::profile_for_rewrite};
+use pacsvault_client::{
+    Client, Source, import, reconcile, recovery::StudyCopy, write::profile_for_rewrite,
+};
 use pacsvault_coordinator::{GetQuery, PutHeader};
 use pacsvault_model::{
     catalog::{
-        command::{Attribute, GovernanceCommand},
+        command::GovernanceCommand,
         history::RestorePoint,
         recovery::{RecoveredVersion, RecoveryStep},
     },
     documents::{CORRECTION, SCRATCH},
-    ids::{ObjectKey, ObjectScope, ProfileName, VersionNumber},
+    ids::{Digest, ObjectKey, ObjectScope, ProfileName, VersionNumber},
     layout::Layout,
     origin::{Origin, RequestId},
+    wire::v1,
 };
 use pacsvault_ports::peer::{Class, ErrorCode, Freshness, ListScope, RequestError};
 use tokio::sync::mpsc;
 
-use super::{bucket, budget::Budget, proposal::propose, read::read_blocking};
+use super::{
+    bucket,
+    budget::Budget,
+    object_index::Group,
+    proposal::{RETRY_DELAY, is_transient, propose},
+    read::read_blocking,
+};
 use crate::{
     Error, contents,
     manifest::Part,
-    metadata::{self, SnapshotFiles, Version, VersionSettings, groups},
+    metadata::{self, SnapshotFiles, Version, VersionSettings},
 };
 
-/// The number of files of a pack that are read concurrently, to hide the latency of the repository.
-const READ_AHEAD_FILES: usize = 4;
-/// A disaster recovery of this many studies also packs the small ones that were not packed before.
-const BULK_STUDIES_MIN: u64 = 256;
 const CHUNK_BYTES: u64 = 1 << 20;
-/// The number of versions in one `RecoveryStep::Backdate`, which restores their original times,
-/// origins and settings. One step takes about 80 KiB plus up to 4 MiB of tags.
+/// The number of groups of one bucket that are copied at a time.
+const CONCURRENT_GROUPS: usize = 4;
+/// The number of versions in one `RecoveryStep::Backdate`, which restores their original times
+/// and origins. One step takes about 80 KiB.
 const BACKDATE_BATCH_VERSIONS: usize = 256;
 /// The errors with which a write fails if its file is missing or unreadable, or does not match the
 /// metadata.
@@ -93,10 +100,12 @@ pub struct CopyTotals {
     pub rejected: u64,
     /// The files that could not be restored.
     pub corrupt_files: Vec<CorruptFile>,
+    /// Whether nothing is nearline any longer. Only a disaster recovery sets this.
+    pub is_complete: bool,
 }
 
 impl CopyTotals {
-    fn unreadable(path: String, error: &Error) -> Self {
+    pub(super) fn unreadable(path: String, error: &Error) -> Self {
         Self {
             corrupt_files: vec![CorruptFile {
                 path,
@@ -106,7 +115,7 @@ impl CopyTotals {
         }
     }
 
-    fn merge(mut self, other: Self) -> Self {
+    pub(super) fn merge(mut self, other: Self) -> Self {
         self.versions += other.versions;
         self.size_bytes += other.size_bytes;
         self.present += other.present;
@@ -118,27 +127,24 @@ impl CopyTotals {
     }
 }
 
-/// The content to copy.
-#[derive(Clone, Copy)]
-pub enum Selection<'a> {
-    /// The entire snapshot. Versions keep their original numbers, times and origins.
-    All {
-        parts: &'a [Part],
-        /// The studies to omit.
-        erased: &'a BTreeSet<ObjectScope>,
-        /// Whether no earlier run can have written anything, so that the cluster need not be asked.
-        is_cluster_empty: bool,
-    },
-    /// These studies and buckets, as new versions in a cluster that is in use.
-    Scopes(&'a [ObjectScope]),
+impl Extend<Self> for CopyTotals {
+    fn extend<I: IntoIterator<Item = Self>>(&mut self, others: I) {
+        *self = others.into_iter().fold(std::mem::take(self), Self::merge);
+    }
 }
 
-/// Copies studies and buckets from a snapshot into a cluster.
+/// Copies studies and buckets from a snapshot, as new versions in a cluster that is in use.
 pub struct Copier<'a> {
-    /// A client that has the keyring. A disaster recovery requires an operator certificate.
+    /// A client that has the keyring.
     pub client: &'a Client,
     pub snapshot: Arc<dyn SnapshotFiles>,
-    pub selection: Selection<'a>,
+    pub scopes: &'a [ObjectScope],
+    pub options: CopyOptions<'a>,
+}
+
+/// The options of a copy.
+#[derive(Clone, Copy)]
+pub struct CopyOptions<'a> {
     /// Whether to continue with the later versions of a key after a corrupt one. The corrupt
     /// version can then no longer be restored under its original number.
     pub skip_corrupt: bool,
@@ -150,18 +156,25 @@ pub struct Copier<'a> {
 
 /// Copies from one open part of the repository.
 #[derive(Clone)]
-struct PartCopier<'a> {
-    options: &'a Copier<'a>,
-    client: &'a Client,
-    part: Arc<dyn SnapshotFiles>,
-    layout: Arc<Layout>,
-    budget: &'a Budget,
-    pass: Pass,
-    is_recovery: bool,
+pub(super) struct PartCopier<'a> {
+    pub options: CopyOptions<'a>,
+    pub client: &'a Client,
+    pub part: Arc<dyn SnapshotFiles>,
+    pub layout: Arc<Layout>,
+    pub budget: &'a Budget,
+    pub pass: Pass,
+    /// Whether this is a disaster recovery, in which versions keep their numbers, times and origins.
+    pub is_recovery: bool,
+    /// Whether small studies are packed too.
+    pub is_bulk: bool,
+    /// Whether the cluster had none of the objects, so that it need not be asked.
+    pub is_empty: bool,
+    /// If set, the other objects are ignored.
+    pub only_key: Option<&'a ObjectKey>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Pass {
+pub(super) enum Pass {
     Plan,
     Copy,
 }
@@ -216,32 +229,19 @@ impl Copier<'_> {
     }
 
     async fn run(&self, pass: Pass) -> Result<CopyTotals, Error> {
+        let mut parts = BTreeMap::new();
+        for scope in self.scopes {
+            let part = self.locate(scope).await?;
+            let number = part.as_ref().map(|part| part.number);
+            let (_, members) = parts.entry(number).or_insert((part, Vec::new()));
+            members.push(scope.clone());
+            if pass == Pass::Copy {
+                bucket::create_if_missing(self.client, &self.snapshot, scope).await?;
+            }
+        }
         let mut totals = CopyTotals::default();
-        match self.selection {
-            Selection::All { parts, erased, .. } => {
-                for part in parts {
-                    let listed = part.clone();
-                    let mut scopes =
-                        read_blocking(&self.snapshot, move |root| listed.scopes(root)).await?;
-                    scopes.retain(|scope| !erased.contains(scope));
-                    totals = totals.merge(self.run_part(pass, Some(part.clone()), &scopes).await?);
-                }
-            }
-            Selection::Scopes(scopes) => {
-                let mut parts = BTreeMap::new();
-                for scope in scopes {
-                    let part = self.locate(scope).await?;
-                    let number = part.as_ref().map(|part| part.number);
-                    let (_, members) = parts.entry(number).or_insert((part, Vec::new()));
-                    members.push(scope.clone());
-                    if pass == Pass::Copy {
-                        bucket::create_if_missing(self.client, &self.snapshot, scope).await?;
-                    }
-                }
-                for (part, scopes) in parts.into_values() {
-                    totals = totals.merge(self.run_part(pass, part, &scopes).await?);
-                }
-            }
+        for (part, scopes) in parts.into_values() {
+            totals = totals.merge(self.run_part(pass, part, &scopes).await?);
         }
         Ok(totals)
     }
@@ -288,30 +288,31 @@ impl Copier<'_> {
             None => self.snapshot.clone(),
         };
         let copier = PartCopier {
-            options: self,
+            options: self.options,
             client: self.client,
             part,
             layout: self.client.coordinator().linearizable_layout().await?,
-            budget: &Budget::new(self.jobs),
+            budget: &Budget::new(self.options.jobs),
             pass,
-            is_recovery: matches!(self.selection, Selection::All { .. }),
+            is_recovery: false,
+            is_bulk: false,
+            is_empty: false,
+            only_key: None,
         };
         stream::iter(scopes)
             .map(|scope| copier.run(scope, None))
-            .buffer_unordered(self.jobs)
-            .try_fold(CopyTotals::default(), |totals, other| {
-                ready(Ok(totals.merge(other)))
-            })
+            .buffer_unordered(self.options.jobs)
+            .try_collect()
             .await
     }
 }
 
 impl PartCopier<'_> {
     /// Processes a study, a bucket, or one group of a large bucket.
-    async fn run(
+    pub async fn run(
         &self,
         scope: &ObjectScope,
-        group: Option<(String, groups::Totals)>,
+        group: Option<Group>,
     ) -> Result<CopyTotals, Error> {
         let is_group = group.is_some();
         let dir = metadata::scope_dir(scope);
@@ -328,13 +329,14 @@ impl PartCopier<'_> {
         };
         if !is_group && !collection.groups.is_empty() {
             drop(read_permit);
-            let mut totals = CopyTotals::default();
-            for group in collection.groups {
-                totals = totals.merge(Box::pin(self.run(scope, Some(group))).await?);
-            }
-            return Ok(totals);
+            return stream::iter(collection.groups.into_iter().rev())
+                .map(|group| Box::pin(self.run_group(scope, group)))
+                .buffer_unordered(CONCURRENT_GROUPS)
+                .try_collect()
+                .await;
         }
-        let versions = Vec::from_iter(collection.into_versions());
+        let is_selected = |version: &Version| self.only_key.is_none_or(|key| *key == version.key);
+        let versions = Vec::from_iter(collection.into_versions().filter(is_selected));
         let _permit = self.budget.admit_versions(versions.len()).await;
         drop(read_permit);
         let objects = Box::pin(self.load_objects(scope, versions)).await?;
@@ -342,7 +344,26 @@ impl PartCopier<'_> {
             Pass::Plan => Ok(self.plan_objects(&objects)),
             Pass::Copy => {
                 let copier = self.with_read_plan(&objects).await?;
+                if self.is_recovery && scope.bucket().is_some() {
+                    return stream::iter(&objects)
+                        .map(|object| Box::pin(copier.recover_bucket_object(object)))
+                        .buffer_unordered(self.options.jobs)
+                        .try_collect()
+                        .await;
+                }
                 Box::pin(copier.copy_objects(objects)).await
+            }
+        }
+    }
+
+    /// A disaster recovery repeats only this group after an outage of the cluster.
+    async fn run_group(&self, scope: &ObjectScope, group: Group) -> Result<CopyTotals, Error> {
+        loop {
+            match Box::pin(self.run(scope, Some(group.clone()))).await {
+                Err(Error::Cluster(error)) if self.is_recovery && is_transient(&error) => {
+                    self.client.env().sleep(RETRY_DELAY).await;
+                }
+                result => return result,
             }
         }
     }
@@ -404,14 +425,7 @@ impl PartCopier<'_> {
             object.in_snapshot.reserve_exact(1);
             object.in_snapshot.push(version);
         }
-        let was_empty = matches!(
-            self.options.selection,
-            Selection::All {
-                is_cluster_empty: true,
-                ..
-            }
-        );
-        if !was_empty {
+        if !self.is_empty {
             self.add_stored_versions(scope, &mut objects).await?;
         }
         for versions in objects
@@ -531,10 +545,11 @@ impl PartCopier<'_> {
             })
         };
         let is_number_available = self.is_recovery
-            && object
-                .in_cluster
-                .last()
-                .is_none_or(|last| last.version < backed_up.version);
+            && (backed_up.key.object_name().is_some()
+                || object
+                    .in_cluster
+                    .last()
+                    .is_none_or(|last| last.version < backed_up.version));
         let fallback = || {
             same_content()
                 .max_by_key(|version| version.current)
@@ -569,6 +584,13 @@ impl PartCopier<'_> {
                 totals.size_bytes += size_bytes;
             }
         }
+        let digests_of = |object: &ObjectVersions| {
+            let versions = &object.in_snapshot;
+            let digests = Vec::from_iter(versions.iter().map(|version| version.blake3));
+            Some((versions.first()?.key.clone(), digests)).filter(|(key, _)| key.is_instance())
+        };
+        // A pack is imported only if nothing has arrived under its keys.
+        let contested = BTreeMap::from_iter(objects.iter().filter_map(digests_of));
         let mut outcomes = stream::iter(objects)
             .map(|object| self.copy_object(object))
             .buffer_unordered(self.options.jobs);
@@ -589,7 +611,47 @@ impl PartCopier<'_> {
             )
             .await?;
         }
+        if self.is_recovery {
+            Box::pin(self.reconcile_arrivals(&contested)).await?;
+        }
         Ok(totals)
+    }
+
+    /// Handles the instances that were stored while their study was nearline, under a key that the
+    /// snapshot has with other content. `in_snapshot` has the digests of the versions of each key.
+    async fn reconcile_arrivals(
+        &self,
+        in_snapshot: &BTreeMap<ObjectKey, Vec<Digest>>,
+    ) -> Result<(), RequestError> {
+        let Some(scope) = in_snapshot.keys().next().map(ObjectScope::containing) else {
+            return Ok(());
+        };
+        let is_restored =
+            |version: &Version| Some(in_snapshot.get(&version.key)?.contains(&version.blake3));
+        let versions = metadata::fetch_versions(self.client, &scope, None).await?;
+        for same_key in versions.chunk_by(|left, right| left.key == right.key) {
+            let current = same_key
+                .iter()
+                .find(|version| version.current && is_restored(version) == Some(true));
+            let Some(current) = current.and_then(|version| version.record.as_ref()) else {
+                continue;
+            };
+            let arrivals = same_key
+                .iter()
+                .filter(|version| is_restored(version) == Some(false));
+            for arrived in arrivals.filter_map(|version| version.record.as_ref()) {
+                if let Some((key, version)) = reconcile(self.client, current, arrived).await? {
+                    let step = RecoveryStep::Backdate(vec![RecoveredVersion {
+                        key: self.client.coordinator().catalog_key(&key)?,
+                        version,
+                        time: arrived.time,
+                        origin: arrived.origin.clone(),
+                    }]);
+                    propose(self.client, [GovernanceCommand::Recover(step)]).await?;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Returns the positions in `objects` of the members of each pack. A member has one version in the
@@ -617,12 +679,6 @@ impl PartCopier<'_> {
                     .push((position, version));
             }
         }
-        let is_bulk = match self.options.selection {
-            Selection::All { parts, .. } => {
-                parts.iter().map(|part| part.studies).sum::<u64>() >= BULK_STUDIES_MIN
-            }
-            Selection::Scopes(_) => false,
-        };
         let mut packs = Vec::new();
         for group in groups.values() {
             let sizes = Vec::from_iter(
@@ -633,7 +689,8 @@ impl PartCopier<'_> {
             let was_packed = group
                 .iter()
                 .any(|(_, version)| version.origin.request_id == RequestId::PACKED);
-            let is_worth_packing = is_bulk || was_packed || group.len() >= import::INSTANCES_MIN;
+            let is_worth_packing =
+                self.is_bulk || was_packed || group.len() >= import::INSTANCES_MIN;
             let planned = if self.is_recovery && is_worth_packing && !self.client.config().via_node
             {
                 import::divide(&sizes)
@@ -702,7 +759,7 @@ impl PartCopier<'_> {
         };
         let instances = stream::iter(0..members.len())
             .map(open)
-            .buffered(READ_AHEAD_FILES);
+            .buffered(self.budget.read_ahead_files);
         match parse_origin(&members[0].origin).filter(|_| self.is_recovery) {
             Some(writer) => {
                 let times = Vec::from_iter(
@@ -794,7 +851,7 @@ impl PartCopier<'_> {
             if let Some(existing) = object
                 .in_cluster
                 .iter()
-                .find(|version| !self.is_recovery && version.version == number)
+                .find(|version| version.version == number)
             {
                 bucket::add_missing_settings(self.client, &backed_up, existing).await?;
             }
@@ -805,7 +862,6 @@ impl PartCopier<'_> {
             let time = metadata::to_wall_millis(backed_up.time);
             let origin =
                 parse_origin(&backed_up.origin).filter(|_| self.is_recovery && !is_backdated);
-            let settings = backed_up.settings.as_ref().map(VersionSettings::to_record);
             outcome
                 .recovered
                 .extend(origin.map(|origin| RecoveredVersion {
@@ -813,7 +869,6 @@ impl PartCopier<'_> {
                     version,
                     time,
                     origin,
-                    settings,
                 }));
         }
         let is_current = |number| {
@@ -827,6 +882,78 @@ impl PartCopier<'_> {
             GovernanceCommand::Revert(key, RestorePoint::Version(VersionNumber(number)))
         });
         Ok(outcome)
+    }
+
+    /// Writes the missing versions of an object in a nearline bucket, beginning with the current one.
+    async fn recover_bucket_object(&self, object: &ObjectVersions) -> Result<CopyTotals, Error> {
+        let _permit = self
+            .budget
+            .admit_write(total_bytes(&object.in_snapshot))
+            .await;
+        let highest = object.in_snapshot.last().map_or(0, |last| last.version);
+        let mut versions = Vec::from_iter(&object.in_snapshot);
+        versions.sort_by_key(|version| version.current);
+        let mut totals = CopyTotals::default();
+        for version in versions.into_iter().rev() {
+            if self.find_existing(object, version).is_some() {
+                totals.present += 1;
+                continue;
+            }
+            match self.write_original(version, highest).await {
+                Ok(()) => {
+                    (self.options.on_written)(version.size_bytes);
+                    totals.versions += 1;
+                    totals.size_bytes += version.size_bytes;
+                }
+                // It was requested and copied in the meantime, and may even have been deleted.
+                Err(error) if error.code == ErrorCode::PreconditionFailed => totals.present += 1,
+                Err(error) if CORRUPTION_CODES.contains(&error.code) => {
+                    totals.corrupt_files.push(CorruptFile {
+                        path: snapshot_path(version),
+                        reason: error.message,
+                    });
+                    if !self.options.skip_corrupt {
+                        break;
+                    }
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(totals)
+    }
+
+    /// Writes a version of a bucket with its original number, time, origin and settings.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "a recovery restores the stored bytes"
+    )]
+    async fn write_original(
+        &self,
+        version: &Version,
+        highest_version: u32,
+    ) -> Result<(), RequestError> {
+        let mut header = put_header(version, &self.layout);
+        header.bucket = Some(v1::PutOptions {
+            settings: version.settings.as_ref().map(VersionSettings::to_record),
+            original: Some(v1::OriginalVersion {
+                version: version.version,
+                time_millis: metadata::to_wall_millis(version.time).0,
+                origin: parse_origin(&version.origin).as_ref().map(Into::into),
+                highest_version: if version.current { highest_version } else { 0 },
+            }),
+            ..Default::default()
+        });
+        let mut upload = self.client.coordinator().begin_put(header);
+        if !version.is_delete_marker() {
+            let mut content = read_file(self.part.clone(), version);
+            let unreadable = |error: io::Error| {
+                RequestError::new(Class::Reject, ErrorCode::FileError, error.to_string())
+            };
+            while let Some(chunk) = content.try_next().await.map_err(unreadable)? {
+                upload.write(chunk).await?;
+            }
+        }
+        upload.finish().await.map(drop)
     }
 
     /// Writes `version` and returns the number that the cluster assigned. `key` is the key as the
@@ -918,14 +1045,8 @@ async fn read_back(
 }
 
 fn put_header(version: &Version, layout: &Layout) -> PutHeader {
-    let attribute = |(tag, value): (&String, &String)| {
-        Some(Attribute {
-            tag: u32::from_str_radix(tag, 16).ok()?,
-            value: value.clone(),
-        })
-    };
     let mut header = PutHeader::new(version.key.clone(), version.media_type.clone());
-    header.attributes = version.attributes.iter().filter_map(attribute).collect();
+    header.attributes = metadata::attributes_from_json(&version.attributes);
     header.profile = profile_for_rewrite(layout, &version.profile);
     header.declared_size_bytes = Some(version.size_bytes);
     header.declared_digest = Some(version.blake3);

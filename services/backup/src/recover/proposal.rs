@@ -9,7 +9,7 @@ use pacsvault_ports::peer::{Class, RequestError, check_outcomes};
 /// The number of attempts for each proposal. With `RETRY_DELAY` between them, they outlast a leader
 /// election, which takes seconds.
 const PROPOSE_ATTEMPTS_MAX: u32 = 30;
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Proposes `commands` in batches, one log entry per batch. The commands must be idempotent,
 /// because a batch with an unknown outcome is retried.
@@ -27,10 +27,7 @@ pub(super) async fn propose(
                 .and_then(|outcomes| check_outcomes(&outcomes))
             {
                 Ok(()) => break,
-                Err(error)
-                    if attempts_left > 0
-                        && matches!(error.class, Class::Retry | Class::Unknown) =>
-                {
+                Err(error) if attempts_left > 0 && is_transient(&error) => {
                     client.env().sleep(RETRY_DELAY).await;
                 }
                 Err(error) => return Err(error),
@@ -38,4 +35,11 @@ pub(super) async fn propose(
         }
     }
     Ok(())
+}
+
+pub(super) fn is_transient(error: &RequestError) -> bool {
+    matches!(
+        error.class,
+        Class::Retry | Class::Unknown | Class::Exhausted
+    )
 }
