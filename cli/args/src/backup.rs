@@ -143,7 +143,7 @@ pub enum Backup {
 /// The commands that use the job reports in the cluster and do not open a repository.
 #[derive(Debug, Subcommand)]
 pub enum Reports {
-    /// Show the result and due date of each backup job, and the oldest change that is not backed up
+    /// Show the state of each backup job, and the oldest change not yet backed up
     #[command(after_help = examples(&[
         ("Show the latest reports", "pacsvault backup status"),
         ("Show earlier reports", "pacsvault security audit show --action report --since 90d"),
