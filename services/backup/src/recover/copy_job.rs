@@ -5,7 +5,7 @@
 //! - The queue is in the catalog, and an item leaves it only after all of its content has been stored. A
 //!   new run therefore continues where an earlier one stopped.
 //! - An unreadable item stays nearline, and does not delay the others.
-//! - While a requested study is copied, the other items do not read from the repository.
+//! - While a requested study is copied, and briefly afterward, the other items do not read from the repository.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -52,6 +52,8 @@ const ATTEMPTS_MAX: u32 = 2;
 const STARTED_BYTES_MAX: u64 = 256 << 20;
 /// A write that stalls for much longer would time out.
 const PAUSE_MAX: Duration = Duration::from_secs(15);
+/// A retrieval takes a fraction of the time of its copy, and would compete with the other items for the nodes.
+const RETRIEVAL_PAUSE_MAX: Duration = Duration::from_secs(3);
 const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The number of parts whose indexes are kept in memory.
 const OPEN_PARTS_MAX: usize = 3;
@@ -86,6 +88,7 @@ enum Lane {
 struct Started {
     lane: Lane,
     size_bytes: u64,
+    started_at: Instant,
     is_requested: bool,
     is_paused: Arc<AtomicBool>,
 }
@@ -97,6 +100,8 @@ struct Schedule {
     started: BTreeMap<Target, Started>,
     /// The items that have ended since the last listing, which the next one may still contain.
     ended: BTreeSet<Target>,
+    /// The time until which clients are probably retrieving the studies that they have requested.
+    retrievals_until: Option<Instant>,
     /// The number of failed attempts of each unreadable item, and its unreadable files.
     failures: BTreeMap<Target, (u32, Vec<CorruptFile>)>,
 }
@@ -340,13 +345,15 @@ impl Schedule {
                 lane,
                 size_bytes: item.size_bytes,
                 is_requested: item.is_requested,
+                started_at: Instant::now(),
                 is_paused: Arc::default(),
             };
             add(&mut loads, &started);
             admitted.push((target.clone(), item, lane, started.is_paused.clone()));
             self.started.insert(target, started);
         }
-        let has_requests = loads[Lane::Requested as usize].0 > 0;
+        let has_requests =
+            loads[Lane::Requested as usize].0 > 0 || self.retrievals_until > Some(Instant::now());
         for started in self.started.values() {
             started
                 .is_paused
@@ -356,7 +363,12 @@ impl Schedule {
     }
 
     fn end(&mut self, target: Target, unreadable: Vec<CorruptFile>) {
-        self.started.remove(&target);
+        if let Some(started) = self.started.remove(&target)
+            && started.lane == Lane::Requested
+        {
+            let duration = (started.started_at.elapsed() / 3).min(RETRIEVAL_PAUSE_MAX);
+            self.retrievals_until = self.retrievals_until.max(Some(Instant::now() + duration));
+        }
         let (attempts, _) = self.failures.remove(&target).unwrap_or_default();
         if !unreadable.is_empty() {
             self.failures
