@@ -14,11 +14,12 @@ const FILES: [&str; 4] = [
 ];
 /// Messages that are serialized with serde, because users edit them as TOML or read them in a
 /// backup.
-const SERDE_MESSAGES: [&str; 11] = [
+const SERDE_MESSAGES: [&str; 12] = [
     "Setting",
     "Policy",
     "Oidc",
     "Grant",
+    "ReadLimit",
     "AccessKey",
     "BucketGrant",
     "TenantPolicy",
@@ -82,6 +83,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let lists = [
         "Policy.tenants",
         "Policy.access_keys",
+        "Policy.read_limits",
         "TenantPolicy.retention_rules",
         "TenantPolicy.cold_rules",
     ];

@@ -159,6 +159,7 @@ def run_experiment(options, cluster):
     try:
         run_concurrently(*activities)
         workload.stop()
+        experiment.check_no_security_warning()
         read_without_each_site(experiment)
     except (Failure, subprocess.TimeoutExpired):
         for command in ["health", "status", "storage repair status"]:

@@ -53,6 +53,13 @@ class Experiment:
     def wait_until_up(self):
         wait_until("all hosts to be up", self.cluster.is_up, RECOVERY_TIMEOUT_S, interval_s=1)
 
+    def check_no_security_warning(self):
+        """A security warning lasts until it is acknowledged, so one check covers the whole run."""
+        self.wait_until_up()
+        [status] = self.cluster.cli("status", check=False)
+        if raised := [warning for warning in status["warnings"] if "security acknowledge" in warning["action"]]:
+            raise Failure(f"routine work raised a security warning: {raised}")
+
     def wait_until_redundant(self):
         """Waits until the cluster claims that it could lose any site."""
 

@@ -117,6 +117,7 @@ def run_five_years(options, cluster):
             experiment.log(f"year {number + 1}: {task.__name__}")
             task()
         workload.stop()
+    experiment.check_no_security_warning()
     statuses = []
     for workload.directory in directories:
         workload.write_config()

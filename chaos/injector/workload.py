@@ -46,6 +46,8 @@ class Workload:
         subprocess.Popen(watcher, env=cluster.environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         cluster.cli("access grant gateway/workload reader writer")
         cluster.cli("access grant web/token reader")
+        for subject in ["ae/WORKLOAD", "gateway/workload", "web/token"]:
+            cluster.cli(f"access limit {subject} --warn 0")
         cluster.cli(f"access grant gateway/{gateways[0].name} curator --unattended")
         [key] = cluster.cli("access key create workload --bucket workload")
         session = boto3.Session(key["access_key_id"], key["secret_access_key"], region_name="us-east-1")

@@ -7,7 +7,7 @@
 //!   only after the user signs out.
 
 use std::{
-    env, fs,
+    env, fs, io,
     path::{Path, PathBuf},
     thread,
     time::Duration,
@@ -34,6 +34,10 @@ pub struct SavedTokens {
 }
 
 impl SavedTokens {
+    pub fn load(path: &Path) -> io::Result<Self> {
+        Ok(serde_json::from_slice(&fs::read(path)?)?)
+    }
+
     /// Writes the tokens to `path` with mode 0600, and creates its directory if necessary.
     pub fn save(&self, path: &Path) -> Result<(), Failure> {
         let write = || {
@@ -87,8 +91,7 @@ pub fn resume_session(client: &Client, purpose: String) -> Result<(), Failure> {
         });
         return Ok(());
     }
-    let loaded = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-    let mut saved: SavedTokens = loaded.map_err(|error| {
+    let mut saved = SavedTokens::load(&path).map_err(|error| {
         Failure::file("read", &path, &error)
             .with_hint("run `pacsvault access login` to sign in again")
     })?;

@@ -152,14 +152,14 @@ groups:
           runbook_url: docs/runbooks/s3-errors.md
 
       - alert: PacsvaultSecurityWarning
-        expr: max by (job, code) (pacsvault_warning{code=~"PV-EMERGENCY-ACCESS|PV-DELETIONS-SUSPENDED|PV-DESTRUCTION-PENDING|PV-WINDOW-SHORTENED"}) == 1
+        expr: max by (job, code) (pacsvault_warning{code=~"PV-EMERGENCY-ACCESS|PV-MASS-READ|PV-DELETIONS-SUSPENDED|PV-DESTRUCTION-PENDING|PV-WINDOW-SHORTENED"}) == 1
         labels:
           severity: critical
         annotations:
-          summary: Emergency access was used, or data is at risk of destruction.
+          summary: A credential was used in an unusual way, or data is at risk of destruction.
           description: >-
             Cluster {{ $labels.job }} reports {{ $labels.code }}. Review the audit log to identify the user and confirm
-            that the activity was authorized.
+            that the activity was authorized. Then run `pacsvault security acknowledge`.
           runbook_url: docs/runbooks/security-warning.md
 
       # The usage rarely reaches 100%, because the write that would exceed the limit is rejected.

@@ -27,7 +27,7 @@ pub enum Auth {
         #[arg(long, value_name = "PORT", default_value_t = 0)]
         port: u16,
     },
-    /// Delete your saved token
+    /// Revoke and delete your saved token
     #[command(after_help = examples(&[("Sign out", "pacsvault access logout")]))]
     Logout,
     /// Show your identity and roles
@@ -40,6 +40,31 @@ pub enum Access {
     /// List grants, access keys and blocked subjects
     #[command(after_help = examples(&[("List who has access", "pacsvault access list")]))]
     List,
+    /// List the enrolled keys, unused join tokens, S3 keys and share links
+    ///
+    /// Each row has the command that revokes the credential. Blocked, revoked and expired credentials
+    /// are omitted. Share links require the curator or auditor role in their tenant. A node can be
+    /// blocked only after it has stopped.
+    #[command(after_help = examples(&[("Review what can authenticate", "pacsvault access credentials")]))]
+    Credentials,
+    /// Set how many patients a subject may read per day
+    ///
+    /// The limit applies to each matching subject separately, and replaces its earlier one. Without
+    /// an option, the subject returns to the default, which is a warning at 500 patients.
+    #[command(after_help = examples(&[
+        ("Let a PACS read any number of patients", "pacsvault access limit ae/PACS --warn 0"),
+        ("Limit the members of a group", "pacsvault access limit group/nurses --warn 100 --max 200"),
+    ]))]
+    Limit {
+        /// Subject as `KIND/NAME` or `KIND/*`
+        subject: String,
+        /// Number of patients that raises a security warning, or 0 for no warning
+        #[arg(long, value_name = "PATIENTS")]
+        warn: Option<u32>,
+        /// Maximum number of patients per day. Emergency access is exempt
+        #[arg(long, value_name = "PATIENTS")]
+        max: Option<u32>,
+    },
     /// Grant roles to a subject
     ///
     /// The roles apply in the current tenant unless you add `--all-tenants`. They are described in

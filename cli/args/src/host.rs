@@ -69,9 +69,13 @@ pub enum Host {
         #[command(flatten)]
         host: HostOptions,
     },
-    /// Invalidate all unused join tokens
-    #[command(after_help = examples(&[("Respond to a leaked token", "pacsvault cluster host revoke-tokens")]))]
-    RevokeTokens,
+    /// Invalidate unused join tokens
+    #[command(after_help = examples(&[("Invalidate all tokens", "pacsvault cluster host revoke-tokens")]))]
+    RevokeTokens {
+        /// IDs from `pacsvault access credentials` [default: all tokens]
+        #[arg(value_name = "ID")]
+        ids: Vec<String>,
+    },
 }
 
 #[derive(Debug, Args)]

@@ -21,6 +21,22 @@ pub enum SecurityCommand {
         ("Print the names of the failed checks", "pacsvault security check --json | jq -r '.findings[].check'"),
     ]))]
     Check(Check),
+    /// End a security warning after you have reviewed it
+    ///
+    /// A security warning lasts until someone other than its cause acknowledges it. This is recorded in
+    /// the audit log. It requires the operator, auditor or access-admin role in all tenants, and a
+    /// direct connection to each node that reports the warning.
+    #[command(after_help = examples(&[
+        ("Accept an intended erasure", "pacsvault security acknowledge PV-DESTRUCTION-PENDING"),
+        ("Accept the reads of one user", "pacsvault security acknowledge PV-MASS-READ --subject user/alice"),
+    ]))]
+    Acknowledge {
+        /// Code of the warning, as in `pacsvault status`
+        code: String,
+        /// Acknowledge only the warnings that this subject has caused
+        #[arg(long, value_name = "SUBJECT")]
+        subject: Option<String>,
+    },
 }
 
 #[derive(Debug, Args)]

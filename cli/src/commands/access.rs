@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::{
     access_key::print_access_keys,
+    credentials,
     policy::{fetch_full_policy, update},
 };
 use crate::{
@@ -58,6 +59,19 @@ pub async fn run(context: &Context, command: Access) -> Result<(), Failure> {
                 context.out.print(&BlockedSubject { subject });
             }
             Ok(())
+        }
+        Access::Credentials => credentials::run(context, &client).await,
+        Access::Limit { subject, warn, max } => {
+            let limit = v1::ReadLimit {
+                subject,
+                warn_patients_per_day: warn,
+                max_patients_per_day: max,
+            };
+            edit_policy(&|policy| {
+                policy.read_limits.retain(|other| other.subject != limit.subject);
+                policy.read_limits.extend(warn.or(max).map(|_| limit.clone()));
+            })
+            .await
         }
         Access::Grant { roles, .. } | Access::Revoke(roles)
             if subject_kind(&roles.subject) == S3 =>

@@ -5,7 +5,7 @@ use std::{fs, io::ErrorKind, time::Duration};
 use axum::{Router, extract::RawQuery, routing::get};
 use pacsvault_cli_args::access::Auth;
 use pacsvault_client::{Client, Config};
-use pacsvault_model::wire::v1;
+use pacsvault_model::{catalog::command::GovernanceCommand, policy::token_digest, wire::v1};
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_security::oidc::Login;
 use serde_json::{Value, json};
@@ -25,7 +25,7 @@ const SIGN_IN_TIMEOUT: Duration = Duration::from_secs(600);
 pub async fn run(context: &Context, command: Auth) -> Result<(), Failure> {
     match command {
         Auth::Login { mfa, port } => login(context, mfa, port).await,
-        Auth::Logout => logout(context),
+        Auth::Logout => logout(context).await,
         Auth::Whoami => whoami(context, &context.connect()?).await.map(drop),
     }
 }
@@ -108,8 +108,25 @@ async fn login(context: &Context, require_mfa: bool, port: u16) -> Result<(), Fa
     Ok(())
 }
 
-fn logout(context: &Context) -> Result<(), Failure> {
-    let path = token_path(&connect_without_token(context)?);
+async fn logout(context: &Context) -> Result<(), Failure> {
+    let client = connect_without_token(context)?;
+    let path = token_path(&client);
+    if let Ok(mut saved) = SavedTokens::load(&path) {
+        saved.activate(&path, "");
+        let revoke = [GovernanceCommand::EndSession(token_digest(&saved.tokens.id_token)).into()];
+        if !saved.tokens.remaining_lifetime().is_zero()
+            && let Err(error) = client.governance().execute(&revoke).await
+        {
+            eprint_line(format!(
+                "warning: a copy of the token stays valid until it expires: {error}"
+            ));
+        }
+        if let Some(url) = saved.tokens.sign_out(&saved.oidc, false) {
+            eprint_line(format!(
+                "To also sign out of the identity provider, open this URL:\n{url}"
+            ));
+        }
+    }
     match fs::remove_file(&path) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
             Err(Failure::file("remove", &path, &error))

@@ -35,7 +35,10 @@ use pacsvault_transport::enrollment;
 use serde_json::{Value, json};
 use toml::Table;
 
-use super::shared::destructive::execute_or_request_approval;
+use super::shared::{
+    destructive::execute_or_request_approval,
+    overview::{fetch_overview, short_id},
+};
 use crate::{
     context::Context,
     failure::Failure,
@@ -90,7 +93,27 @@ pub async fn run(context: &Context, command: Host) -> Result<(), Failure> {
             }
             result
         }
-        Host::RevokeTokens => {
+        Host::RevokeTokens { ids } if !ids.is_empty() => {
+            let client = context.connect()?;
+            let tokens = fetch_overview(&client).await?.join_tokens;
+            let mut commands = Vec::new();
+            for id in &ids {
+                let terms = tokens
+                    .iter()
+                    .find(|terms| short_id(&terms.secret_digest) == *id);
+                let terms = terms.ok_or_else(|| {
+                    Failure::new(
+                        ErrorCode::NotFound,
+                        format!("no unused join token has the ID {id}"),
+                    )
+                    .with_hint("`pacsvault access credentials` lists the tokens")
+                })?;
+                commands.push(to_command(Kind::RevokeToken(terms.secret_digest.clone())));
+            }
+            client.governance().execute(&commands).await?;
+            report_done(context.out, format!("Revoked {}.", ids.join(", ")))
+        }
+        Host::RevokeTokens { .. } => {
             context
                 .connect()?
                 .governance()

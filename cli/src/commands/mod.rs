@@ -17,6 +17,7 @@ mod cluster;
 mod completion;
 mod config;
 mod conflict;
+mod credentials;
 mod dev;
 mod expire;
 mod explain;

@@ -17,7 +17,8 @@ use pacsvault_security::oidc::Login;
 use serde_json::{Value, json};
 
 use super::shared::{
-    destructive::execute_or_request_approval, retention_status::retention_request,
+    destructive::execute_or_request_approval, overview::fetch_overview,
+    retention_status::retention_request,
 };
 use crate::{
     commands::host,
@@ -88,11 +89,7 @@ pub async fn run(context: &Context, command: args::Policy) -> Result<(), Failure
 
 /// Fetches the full policy, including the parts that concern other tenants.
 pub async fn fetch_full_policy(client: &Client) -> Result<v1::Policy, Failure> {
-    let request = v1::GetOverviewRequest {
-        tenant: client.config().tenant.to_string(),
-        full_policy: true,
-    };
-    Ok(client.call(request).await?.policy.unwrap_or_default())
+    Ok(fetch_overview(client).await?.policy.unwrap_or_default())
 }
 
 /// One difference between two configurations or two policies.

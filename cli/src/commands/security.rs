@@ -1,21 +1,80 @@
-//! The `security check` command, which lists the weak settings of a running deployment.
+//! The `security check` and `security acknowledge` commands.
 
-use std::{cmp::Reverse, fmt::Write as _};
+use std::{cmp::Reverse, fmt::Write as _, time::Duration};
 
 use pacsvault_admin::security_check::{self, Component, Examination};
 use pacsvault_cli_args::security::{Check, SecurityCommand, Severity};
 use pacsvault_model::wire::v1;
-use pacsvault_ports::peer::ErrorCode;
+use pacsvault_ports::peer::{ErrorCode, PeerExt, Target};
 use serde_json::{Value, json};
 
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Report, eprint_line},
+    output::{Report, eprint_line, report_done},
 };
 
+/// A node may search a month of the audit log for the cause of a warning.
+const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(60);
+
 pub async fn run(context: &Context, command: SecurityCommand) -> Result<(), Failure> {
-    let SecurityCommand::Check(args) = command;
+    match command {
+        SecurityCommand::Check(args) => check(context, args).await,
+        SecurityCommand::Acknowledge { code, subject } => {
+            let request = v1::AcknowledgeWarningRequest {
+                code: code.to_uppercase(),
+                subject: subject.unwrap_or_default(),
+            };
+            acknowledge(context, request).await
+        }
+    }
+}
+
+async fn acknowledge(
+    context: &Context,
+    request: v1::AcknowledgeWarningRequest,
+) -> Result<(), Failure> {
+    let client = context.connect()?;
+    let code = &request.code;
+    let mut reporters = Vec::new();
+    for node in client.admin().status().await.nodes {
+        let Ok(status) = &node.status else {
+            eprint_line(format!(
+                "warning: node {} is unreachable, and keeps its warnings",
+                node.name()
+            ));
+            continue;
+        };
+        if status
+            .warnings
+            .iter()
+            .any(|warning| warning.code.as_str() == code)
+        {
+            reporters.push(node.name().to_owned());
+            let target = Target {
+                address: node.address,
+                name: node.name,
+            };
+            let request = Box::new(request.clone());
+            client
+                .peer()
+                .invoke(&target, request, ACKNOWLEDGE_TIMEOUT)
+                .await?;
+        }
+    }
+    if reporters.is_empty() {
+        return Err(
+            Failure::new(ErrorCode::NotFound, format!("no node reports {code}"))
+                .with_hint("`pacsvault status` lists the warnings"),
+        );
+    }
+    report_done(
+        context.out,
+        format!("Acknowledged {code} on {}.", reporters.join(", ")),
+    )
+}
+
+async fn check(context: &Context, args: Check) -> Result<(), Failure> {
     let components = security_check::examine(&context.connect()?).await?;
     let report = CheckReport::new(&components, &args);
     context.out.print(&report);

@@ -10,7 +10,7 @@ use pacsvault_client::{
 };
 use pacsvault_model::{
     catalog::command::GovernanceCommand,
-    ids::{ObjectScope, Uid},
+    ids::{ObjectScope, Tenant, Uid},
     wire::v1,
 };
 use pacsvault_ports::peer::ErrorCode;
@@ -29,7 +29,7 @@ pub async fn run(context: &Context, command: Share) -> Result<(), Failure> {
     match command {
         Share::Create(args) => create(&client, out, args).await,
         Share::List { study, all } => {
-            let mut shares = list_shares(&client, study).await?;
+            let mut shares = list_shares(&client, &client.config().tenant, study).await?;
             shares.retain(|share| all || is_active(share));
             shares.sort_by_key(|share| share.since_millis);
             print_records(
@@ -51,7 +51,7 @@ pub async fn run(context: &Context, command: Share) -> Result<(), Failure> {
     }
 }
 
-fn is_active(share: &v1::ShareSummary) -> bool {
+pub fn is_active(share: &v1::ShareSummary) -> bool {
     !["expired", "revoked"].contains(&share.state.as_str())
 }
 
@@ -71,11 +71,11 @@ fn share_json(share: &v1::ShareSummary) -> Value {
 }
 
 /// Returns all share links of `study`, or of the tenant if no study is given.
-async fn list_shares(
+pub async fn list_shares(
     client: &Client,
+    tenant: &Tenant,
     study: Option<Uid>,
 ) -> Result<Vec<v1::ShareSummary>, Failure> {
-    let tenant = &client.config().tenant;
     let scope = study
         .map_or_else(
             || ObjectScope::for_tenant(tenant),
@@ -147,7 +147,7 @@ async fn revoke(
     ids: &[String],
     study: Option<Uid>,
 ) -> Result<(), Failure> {
-    let mut shares = list_shares(client, study).await?;
+    let mut shares = list_shares(client, &client.config().tenant, study).await?;
     // The error gives the position instead of the argument, which could be a pasted link that
     // contains a secret.
     if let Some(index) = ids

@@ -137,6 +137,10 @@ impl RoleRule {
     pub const REPORT_FAILURES: Self = Self::new("report failed authentications", &[Role::Gateway]);
     pub const GATEWAY_HEARTBEAT: Self = Self::new("send gateway heartbeats", &[Role::Gateway]);
     pub const REPORT_SETTINGS: Self = Self::new("report gateway settings", &[Role::Gateway]);
+    pub const ACKNOWLEDGE: Self = Self::new(
+        "acknowledge security warnings",
+        &[Role::Operator, Role::Auditor],
+    );
     pub const VIEW_SETTINGS: Self =
         Self::new("view security settings", &[Role::Operator, Role::Auditor]);
 

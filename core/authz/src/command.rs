@@ -388,6 +388,14 @@ fn governance_rule(command: &GovernanceCommand) -> CommandRule<'_> {
                 requirement: Internal,
             };
         }
+        // Only the holder of a session or a token knows its digest.
+        GovernanceCommand::EndSession(_) => {
+            return CommandRule {
+                roles: &[Role::Node, Role::Gateway, Role::Operator],
+                route: AnyNode,
+                requirement: Requirement::All(&[], Cluster),
+            };
+        }
         // `CreatedByNode` would let one node submit a journal in the name of another.
         GovernanceCommand::MergeJournal(_) => {
             return CommandRule {
@@ -402,6 +410,7 @@ fn governance_rule(command: &GovernanceCommand) -> CommandRule<'_> {
         | GovernanceCommand::Emergency(..) => (CreatedByNode, Internal),
         // The secret of a share link opens a study, so a node must not be able to choose one.
         GovernanceCommand::Share(_)
+        | GovernanceCommand::Acknowledge(_)
         | GovernanceCommand::PinRootKey(_)
         | GovernanceCommand::Tick(..)
         | GovernanceCommand::AdvanceJob(_)

@@ -121,6 +121,8 @@ impl Permission {
     };
     /// Override Object Lock in governance mode.
     pub const BYPASS_GOVERNANCE: Self = Self::CONTROL.for_action("bypass-governance");
+    /// Acknowledge a security warning.
+    pub const ACKNOWLEDGE: Self = Self::VIEW_ACCESS_KEYS.for_action("acknowledge");
     /// Request emergency access.
     pub const EMERGENCY: Self = Self::new("emergency", &["emergency"]);
 

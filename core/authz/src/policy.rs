@@ -7,6 +7,7 @@
 //! - If a request passes through a gateway, the gateway must have the permission too. There are two
 //!   exceptions. For emergency access, the gateway needs only the permission to read. For an
 //!   access key that bypasses Object Lock, it needs only the permission to delete.
+//! - An access token has only those permissions of its user that its scopes also cover.
 //! - An S3 access key has only its own roles, and none outside its tenant. It cannot access
 //!   studies.
 
@@ -14,8 +15,8 @@ use pacsvault_model::{
     ids::COMMITMENTS_BUCKET,
     origin::Principal,
     policy::{
-        ACCESS_ADMIN, BACKUP, CERTIFICATE_KINDS, Person, Policy, WILDCARD, access_keys::S3,
-        matches_subject, mfa_max_age_s, subject_kind,
+        ACCESS_ADMIN, BACKUP, CERTIFICATE_KINDS, Person, Policy, SCOPE_PREFIX, WILDCARD,
+        access_keys::S3, matches_subject, mfa_max_age_s, subject_kind,
     },
     wire::v1,
 };
@@ -62,7 +63,8 @@ impl Requester {
             .unwrap_or_else(|| self.principal.to_string())
     }
 
-    fn groups(&self) -> &[String] {
+    /// Returns the groups of the signed-in user.
+    pub fn groups(&self) -> &[String] {
         self.person.as_ref().map_or(&[], |person| &person.groups)
     }
 }
@@ -76,6 +78,8 @@ pub enum Denial {
     NoRole(String),
     /// The operation requires recent multi-factor authentication.
     MfaRequired,
+    /// The access token of this application has no scope for the operation.
+    NoScope(String),
 }
 
 impl Denial {
@@ -92,6 +96,10 @@ impl Denial {
             Self::NoRole(subject) => {
                 Error::denied(describe_missing_role(&subject, permission, scope))
             }
+            Self::NoScope(application) => Error::denied(format!(
+                "the access token of {application} does not have the scope {SCOPE_PREFIX}{}",
+                permission.roles().first().unwrap_or(&"reader")
+            )),
             Self::MfaRequired => {
                 let Some(oidc) = &policy.message().oidc else {
                     return Error::MfaRequired(
@@ -178,6 +186,11 @@ pub fn decide(
     }
     if let Some(person) = &requester.person {
         require_grant(&person.subject, &person.groups, permission)?;
+        if let Some(application) = &person.application
+            && !permission.is_granted_by(&application.roles)
+        {
+            return Err(Denial::NoScope(application.client_id.clone()));
+        }
         allows_destructive = person.has_recent_mfa;
     }
     if permission.is_destructive() && !allows_destructive {

@@ -47,6 +47,9 @@ pub struct Record {
     /// The user or system on whose behalf the principal acted.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub on_behalf_of: String,
+    /// The OAuth client that presented the user's access token.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub application: String,
     /// The IP address of the client of a protocol front end, as reported by the principal.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub client_address: String,

@@ -193,6 +193,7 @@ error_codes! {
     AuditVerificationFailed = "PV-AUDIT-VERIFICATION-FAILED",
     PolicyStale = "PV-POLICY-STALE",
     EmergencyAccess = "PV-EMERGENCY-ACCESS",
+    MassRead = "PV-MASS-READ",
     WeakSettings = "PV-WEAK-SETTINGS",
 
     // Retention, backups and offline media
@@ -206,6 +207,7 @@ error_codes! {
     StorageQuotaLow = "PV-STORAGE-QUOTA-LOW",
     StorageQuotaExceeded = "PV-STORAGE-QUOTA-EXCEEDED",
     DestructionPending = "PV-DESTRUCTION-PENDING",
+    DataMoved = "PV-DATA-MOVED",
     DeletionsSuspended = "PV-DELETIONS-SUSPENDED",
     TrashNearlyFull = "PV-TRASH-NEARLY-FULL",
     TrashFull = "PV-TRASH-FULL",

@@ -162,6 +162,17 @@ impl Origin {
         }
     }
 
+    /// Returns the subject that is held responsible for a request. A gateway or a node is trusted to name
+    /// its client, but any other certificate could use that to hide.
+    pub fn responsible_subject(&self) -> String {
+        match self.principal {
+            Principal::Gateway(_) | Principal::Node(_) => self.sender(),
+            Principal::Operator(_) | Principal::Auditor(_) | Principal::Backup(_) => {
+                self.authenticated_subject()
+            }
+        }
+    }
+
     /// Returns the authenticated subject: the user if there is one, and otherwise the certificate's
     /// principal.
     pub fn authenticated_subject(&self) -> String {

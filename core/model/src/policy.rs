@@ -24,7 +24,7 @@ use prost::Message;
 use crate::{
     config::ClusterConfig,
     encoding::{InvalidField, Parsed, parse_text, v1},
-    ids::{ProfileName, Tenant},
+    ids::{Digest, ProfileName, Tenant},
     origin::Principal,
 };
 
@@ -72,6 +72,8 @@ pub const FRONT_END_KINDS: [&str; 3] = ["ae", "web", "console"];
 /// The wildcard. As a name, it matches every name. As a tenant, it matches all tenants and the
 /// cluster itself.
 pub const WILDCARD: &str = "*";
+/// Precedes the name of a role in the OAuth scope that lets an access token use that role.
+pub const SCOPE_PREFIX: &str = "pacsvault.";
 /// The default time in seconds for which deleted versions can be restored.
 const DEFAULT_TRASH_RETENTION_S: u32 = 30 * 86_400;
 const DEFAULT_FEED_RETENTION_S: u32 = 14 * 86_400;
@@ -95,6 +97,37 @@ pub struct Person {
     pub groups: Vec<String>,
     /// Whether the user has recently completed multi-factor authentication.
     pub has_recent_mfa: bool,
+    /// The application that acts for the user, if the token is an access token.
+    pub application: Option<Application>,
+}
+
+/// The holder of an access token.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Application {
+    pub client_id: String,
+    /// The roles whose permissions the token may use, as far as the user has them.
+    pub roles: Vec<String>,
+}
+
+/// The numbers of different patients whose studies one subject reads in a day. 0 disables either.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ReadLimit {
+    /// Each multiple of this number raises a security warning.
+    pub warn_patients: u32,
+    /// Further patients are denied.
+    pub max_patients: u32,
+}
+
+impl ReadLimit {
+    pub const NONE: Self = Self {
+        warn_patients: 0,
+        max_patients: 0,
+    };
+    /// The limit of a subject that the policy does not name. It suits a radiologist who reads screening examinations all day.
+    pub const STANDARD: Self = Self {
+        warn_patients: 500,
+        max_patients: 0,
+    };
 }
 
 /// The settings of one tenant, with defaults applied.
@@ -383,6 +416,22 @@ impl Policy {
             .find(|overrides| overrides.name == tenant)
     }
 
+    /// Returns the read limit that names `subject`, or else the first that names one of its `groups`, or
+    /// else the first wildcard that matches.
+    pub fn read_limit(&self, subject: &str, groups: &[String]) -> Option<ReadLimit> {
+        let limits = || self.message.read_limits.iter();
+        let limit = limits()
+            .find(|limit| limit.subject == subject)
+            .or_else(|| limits().find(|limit| groups.contains(&limit.subject)))
+            .or_else(|| limits().find(|limit| matches_subject(&limit.subject, subject)))?;
+        Some(ReadLimit {
+            warn_patients: limit
+                .warn_patients_per_day
+                .unwrap_or(ReadLimit::STANDARD.warn_patients),
+            max_patients: limit.max_patients_per_day.unwrap_or(0),
+        })
+    }
+
     /// Returns whether `subject` is blocked from all operations.
     pub fn is_blocked(&self, subject: &str) -> bool {
         self.message
@@ -432,6 +481,13 @@ pub fn matches_subject(pattern: &str, subject: &str) -> bool {
         || pattern
             .strip_suffix("/*")
             .is_some_and(|kind| kind == subject_kind(subject))
+}
+
+/// Returns the digest under which a JWT is revoked. It omits the signature, of which anyone can derive
+/// a second valid form.
+pub fn token_digest(token: &str) -> Digest {
+    let signed = token.rsplit_once('.').map_or(token, |(signed, _)| signed);
+    Digest::of(signed.as_bytes())
 }
 
 /// Returns how long a multi-factor authentication is considered recent, in seconds.
@@ -582,12 +638,19 @@ impl TryFrom<v1::Policy> for Policy {
             .grants
             .iter()
             .try_for_each(|grant| check_grant(grant, &kinds))?;
+        for limit in &unchecked.read_limits {
+            check_subject("read_limits.subject", &limit.subject, &kinds)?;
+            ensure(limit.subject != "group/*", "read_limits.subject", || {
+                "use user/* for all users".to_owned()
+            })?;
+        }
         access_keys::check(&unchecked.access_keys)?;
         kinds.extend(["node", S3]);
         let mut subjects = unchecked
             .grants
             .iter()
             .map(|grant| &grant.subject)
+            .chain(unchecked.read_limits.iter().map(|limit| &limit.subject))
             .chain(&unchecked.blocked);
         let has_valid_wildcard = |subject: &String| {
             !subject.contains('*') || *subject == format!("{}/*", subject_kind(subject))

@@ -4,7 +4,7 @@
 // `refreshSeconds` and the permissions that it `needs` are optional. A fragment that does not start with
 // a slash belongs to the Studies page, which manages its own elements.
 
-import { account, can, loadAccount } from "./account.js";
+import { account, can, loadAccount, watchSession } from "./account.js";
 import { renderStaleBanner } from "./cluster/health.js";
 import { CLUSTER_PAGES } from "./cluster/index.js";
 import { closeDialog, renderAction } from "./dialog.js";
@@ -148,13 +148,19 @@ async function refreshPage() {
   if (delaySeconds && !document.hidden) refreshTimer = setTimeout(refreshPage, delaySeconds * 1000);
 }
 
-authentication.onUnauthorized = () => {
+/** Clears the page, which would otherwise stay visible until the sign-in page has loaded. */
+function leave() {
+  document.body.hidden = true;
   hideStudies();
   render(null, main);
+  location.replace("/");
+}
+
+authentication.onUnauthorized = () => {
   savePendingLink();
-  if (isLinkPage) location.replace("/");
-  else location.reload();
+  leave();
 };
+watchSession(leave);
 document.addEventListener("click", (event) => {
   const button = event.target.closest("[data-go]");
   if (button) location.hash = button.dataset.go;

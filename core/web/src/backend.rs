@@ -1,19 +1,26 @@
 //! The application's access to the cluster.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use pacsvault_coordinator::Coordinator;
 use pacsvault_model::{
-    ids::{ClusterId, LogIndex},
+    catalog::{Command, command::GovernanceCommand},
+    ids::{ClusterId, Digest, LogIndex},
     layout::Layout,
-    wire::v1,
+    wire::{copy_bytes, v1},
 };
 use pacsvault_ports::peer::{
-    Call, Class, ErrorCode, Freshness, Peer, PeerExt, RequestError, Target,
+    Call, Class, ErrorCode, Freshness, Peer, PeerExt, RequestError, Target, check_outcomes,
 };
 
 /// The timeout of a request to one node, including any forwarding to the leader.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// No session lasts longer than this.
+const REVOCATION_TIMEOUT: Duration = Duration::from_secs(8 * 3_600);
 
 /// The process that serves the application.
 pub enum Host {
@@ -57,13 +64,18 @@ impl Backend {
         })
     }
 
-    /// Returns the grants of the current actor. With `require_role`, fails if it has none.
+    /// Returns the grants of the current actor. With `require_role`, fails if it has none. Also
+    /// fails if `session` has ended.
     pub(crate) async fn check_access(
         &self,
         require_role: bool,
+        session: Option<Digest>,
     ) -> Result<v1::CheckAccessResponse, RequestError> {
         let request = Box::new(v1::CheckAccessRequest {
             require_role,
+            session: session
+                .map(|digest| copy_bytes(&digest.0))
+                .unwrap_or_default(),
             ..v1::CheckAccessRequest::default()
         });
         // DICOMweb requests depend on this one, so a gateway keeps trying during a failover.
@@ -71,6 +83,25 @@ impl Backend {
             Host::Node(_) => self.request(request).await?,
             Host::Gateway(_) => self.coordinator.call(request).await?,
         })
+    }
+
+    /// Revokes sessions and tokens in the whole cluster. This keeps trying while there is no leader, for as
+    /// long as a session can last.
+    pub(crate) async fn end_sessions(&self, digests: Vec<Digest>) -> Result<(), RequestError> {
+        let end = |digest| Command::from(GovernanceCommand::EndSession(digest));
+        let commands = Vec::from_iter(digests.into_iter().map(end));
+        let started_at = Instant::now();
+        loop {
+            match self.coordinator.propose(commands.clone()).await {
+                Err(error)
+                    if error.class != Class::Reject
+                        && started_at.elapsed() < REVOCATION_TIMEOUT =>
+                {
+                    tokio::time::sleep(REQUEST_TIMEOUT).await;
+                }
+                result => return check_outcomes(&result?),
+            }
+        }
     }
 
     pub(crate) async fn layout(&self) -> Result<Arc<Layout>, RequestError> {

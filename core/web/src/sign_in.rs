@@ -7,6 +7,7 @@ use std::{
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
+    time::Duration,
 };
 
 use axum::{
@@ -20,23 +21,32 @@ use axum::{
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
 use pacsvault_authz::{GrantScope, Permission, policy::grants_allow};
-use pacsvault_model::{ids::Tenant, wire::v1};
+use pacsvault_model::{
+    ids::{Digest, Tenant},
+    policy::token_digest,
+    wire::v1,
+};
 use pacsvault_ports::{peer::RequestError, trace_context::TraceContext};
 use pacsvault_runtime::wall_now;
-use pacsvault_security::http_auth::{
-    HttpAuthError, HttpAuthenticator, OIDC_PATH, SignInRedirect, WebRequest,
+use pacsvault_security::{
+    http_auth::{HttpAuthError, HttpAuthenticator, OIDC_PATH, SignInRedirect, SignOut, WebRequest},
+    oidc::Tokens,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use crate::{
     assets::page_with_error,
-    backend::Backend,
+    backend::{Backend, Host},
     response::{error_response, json_response, status_of},
 };
 
 /// The size limit of the sign-in form, which contains only a token.
 const FORM_BYTES_MAX: usize = 4 << 10;
+
+/// How long a sign-out waits for the cluster. The revocation continues afterward.
+const SIGN_OUT_WAIT: Duration = Duration::from_secs(3);
 
 /// The permissions that decide which pages and buttons the application offers in a tenant.
 const TENANT_PERMISSIONS: [(&str, Permission); 10] = [
@@ -64,8 +74,8 @@ pub fn is_public(path: &str) -> bool {
 }
 
 impl Application {
-    /// Calls `handler` on behalf of the client of `request`. If the client presents a token, the
-    /// cluster validates it first.
+    /// Calls `handler` on behalf of the client of `request`. If the client presents a token or a
+    /// session, the cluster validates it first.
     pub async fn authenticate<F: Future<Output = Response>>(
         &self,
         web_request: &WebRequest,
@@ -80,15 +90,21 @@ impl Application {
         };
         actor.allow_stale = request.method().is_safe();
         let token = actor.token.clone();
+        // No other process can end the sessions of a node, whose console must work without a catalog.
+        let session = authenticator
+            .session_digest(web_request, wall_now())
+            .filter(|_| matches!(self.backend.host, Host::Gateway(_)));
         let trace = TraceContext::current().with_actor(Some(actor));
         let serve = async {
-            if !token.is_empty() {
-                let result = self.backend.check_access(true).await;
-                authenticator.record_verification(web_request, &token, &result);
+            if !token.is_empty() || session.is_some() {
+                let result = self.backend.check_access(true, session).await;
+                if !token.is_empty() {
+                    authenticator.record_verification(web_request, &token, &result);
+                }
                 if let Err(error) = result {
                     let cookies = error
                         .is_denial()
-                        .then(|| authenticator.sign_out(web_request));
+                        .then(|| authenticator.sign_out(web_request).cookies);
                     let response = if is_page {
                         sign_in_page(status_of(&error), &error.message)
                     } else {
@@ -97,8 +113,7 @@ impl Application {
                     return with_cookies(cookies.unwrap_or_default(), response);
                 }
             }
-            let activity = authenticator.record_activity(web_request, wall_now());
-            with_cookies(activity, handler(request).await)
+            handler(request).await
         };
         respond_in_context(trace, serve).await
     }
@@ -114,7 +129,7 @@ impl Application {
         request: &WebRequest,
         tenant: Option<&Tenant>,
     ) -> Result<Value, RequestError> {
-        let access = self.backend.check_access(false).await?;
+        let access = self.backend.check_access(false, None).await?;
         let mut allowed = Vec::new();
         if let Some(tenant) = tenant {
             let scope = GrantScope::Tenant(tenant);
@@ -139,7 +154,7 @@ impl Application {
         + Send
         + 'static,
     ) -> Result<T, HttpAuthError> {
-        let access = self.backend.check_access(false).await;
+        let access = self.backend.check_access(false, None).await;
         let oidc = access.map_err(HttpAuthError::SignIn)?.oidc;
         tokio::task::spawn_blocking(move || step(&self.authenticator, oidc.as_ref()))
             .await
@@ -185,6 +200,10 @@ pub(crate) fn routes() -> Router<Arc<Application>> {
         .route("/sign-in", post(sign_in_with_token))
         .route(OIDC_PATH, get(sign_in_with_oidc))
         .route("/sign-in/refresh", post(refresh))
+        .route(
+            "/sign-in/session",
+            get(describe_session).post(record_activity),
+        )
         .route("/sign-out", post(sign_out))
         .layer(DefaultBodyLimit::max(FORM_BYTES_MAX))
 }
@@ -232,14 +251,66 @@ async fn refresh(
     }
 }
 
+/// Tells the page when its session ends. The value is null if there is none.
+async fn describe_session(
+    State(application): State<Arc<Application>>,
+    Extension(request): Extension<WebRequest>,
+) -> Response {
+    let remaining = application
+        .authenticator
+        .remaining_time(&request, wall_now());
+    json_response(Ok(
+        json!({"ends_within_s": remaining.map(|time| time.as_secs_f64())}),
+    ))
+}
+
+async fn record_activity(
+    State(application): State<Arc<Application>>,
+    Extension(request): Extension<WebRequest>,
+) -> Response {
+    let cookie = application
+        .authenticator
+        .record_activity(&request, wall_now());
+    with_cookies(cookie, StatusCode::NO_CONTENT)
+}
+
+/// Ends the session in this process, in the cluster and at the identity provider.
 async fn sign_out(
     State(application): State<Arc<Application>>,
     Extension(request): Extension<WebRequest>,
 ) -> Response {
-    with_cookies(
-        application.authenticator.sign_out(&request),
-        Redirect::to("/"),
-    )
+    let SignOut {
+        cookies,
+        session,
+        tokens,
+    } = application.authenticator.sign_out(&request);
+    let Some(url) = end_everywhere(application, session, tokens).await else {
+        return with_cookies(cookies, Redirect::to("/"));
+    };
+    // The Content Security Policy forbids redirecting a form to another origin.
+    let refresh = [(header::REFRESH, format!("0; url={url}"))];
+    with_cookies(cookies, (refresh, sign_in_page(StatusCode::OK, "")))
+}
+
+/// Revokes a session and its tokens. Returns the URL that ends the session at the provider, if any.
+async fn end_everywhere(
+    application: Arc<Application>,
+    session: Option<Digest>,
+    tokens: Option<Tokens>,
+) -> Option<String> {
+    let mut digests = vec![session?];
+    digests.extend(tokens.as_ref().map(|tokens| token_digest(&tokens.id_token)));
+    let backend = application.backend.clone();
+    let revocation = tokio::spawn(async move {
+        backend.end_sessions(digests).await.inspect_err(|error| {
+            tracing::warn!(%error, "cannot end a session at the other gateways");
+        })
+    });
+    let is_revoked = matches!(timeout(SIGN_OUT_WAIT, revocation).await, Ok(Ok(Ok(()))));
+    let tokens = tokens?;
+    let step = application
+        .with_provider(move |_, oidc| Ok(oidc.and_then(|oidc| tokens.sign_out(oidc, is_revoked))));
+    timeout(SIGN_OUT_WAIT, step).await.ok()?.ok()?
 }
 
 fn sign_in_response(result: Result<SignInRedirect, HttpAuthError>) -> Response {

@@ -13,6 +13,7 @@ use pacsvault_model::{
         Command, Error, Rejection, View, access::differences, command::GovernanceCommand,
         retention::Pseudonym,
     },
+    codes::ErrorCode,
     config::{ClusterConfig, ConfigChange},
     ids::{ObjectScope, Tenant, WallMillis},
     layout::NodeState,
@@ -21,7 +22,7 @@ use pacsvault_model::{
 };
 
 use crate::{
-    approval,
+    alarms, approval,
     audit::AuditEvent,
     cold_rules, config,
     context::{CommandContext, CommandError},
@@ -256,6 +257,8 @@ pub(crate) fn grant_emergency(
         until_millis,
     };
     txn.overlay.put(key, encode_framed(&record));
+    let event = "used emergency access".to_owned();
+    alarms::raise(txn, ErrorCode::EmergencyAccess, tenant, event);
     for study in studies {
         txn.record(AuditEvent {
             reason,

@@ -235,6 +235,7 @@ impl AuditLog {
             address: text_or_empty(source.connection.address),
             certificate: text_or_empty(source.connection.certificate),
             on_behalf_of: context.origin.on_behalf_of.clone(),
+            application: source.application.to_string(),
             client_address: text_or_empty(source.client.address),
             client_certificate: text_or_empty(source.client.certificate),
             submitted_by: source
@@ -346,7 +347,7 @@ pub fn session_digest(
         origin.principal.to_string(),
         connection.to_string(),
         origin.on_behalf_of.clone(),
-        origin.source.client.to_string(),
+        format!("{}{}", origin.source.client, origin.source.application),
         access.action.clone(),
         access.denied.to_string(),
         access.purpose.clone(),

@@ -21,7 +21,7 @@ use pacsvault_model::{
 use crate::{
     audit::AuditEvent,
     context::{CommandContext, CommandError, not_allowed},
-    erasure, search_terms,
+    erasure, read_limit, search_terms,
     tables::{Table, read_message},
     tiering,
     txn::Txn,
@@ -118,5 +118,6 @@ fn record(txn: &mut Txn<'_, '_>, node: &Principal, entry: &JournalEntry) -> Resu
             });
         }
     }
+    read_limit::count(txn, access)?;
     tiering::on_access(txn, access)
 }

@@ -48,6 +48,10 @@ pub(crate) fn apply(
             delete_tokens(txn, u64::MAX)?;
             true
         }
+        Kind::RevokeToken(id) => {
+            txn.overlay.delete(Table::JoinToken.key(&[id]));
+            true
+        }
         Kind::Admit(host) => admit(txn, host)?,
         Kind::Redeem(request) => redeem(txn, access, request)?,
         Kind::Confirm(host) => {

@@ -25,7 +25,7 @@ use pacsvault_model::{
 use crate::{
     audit::AuditEvent,
     context::{CommandError, not_allowed},
-    tables::{Table, read_message, scan_messages},
+    tables::{Table, read_message, scan_messages, scan_prefix},
     txn::Txn,
 };
 
@@ -35,6 +35,12 @@ pub fn all(view: &dyn View) -> Result<BTreeMap<GatewayName, v1::GatewayRegistrat
         .into_iter()
         .map(|registration| Ok((parse_text("name", &registration.name)?, registration)))
         .collect()
+}
+
+/// Returns whether a gateway is registered under this certificate name.
+pub fn is_registered(view: &dyn View, certificate: &str) -> Result<bool, Error> {
+    let prefix = Table::Gateway.key(&[certificate.as_bytes(), b"@"]);
+    Ok(!scan_prefix(view, prefix, 1)?.is_empty())
 }
 
 /// Returns the registration of one gateway, unless that gateway has shut down.

@@ -7,7 +7,7 @@
 
 use pacsvault_model::{
     catalog::{Error, Rejection, View, command::JoinNode, hosts::principal},
-    ids::Digest,
+    ids::{Digest, WallMillis},
     layout::{Layout, Node, NodeState},
     origin::Principal,
     policy::Policy,
@@ -26,6 +26,17 @@ pub(crate) const NO_KEY: [u8; 32] = [0; 32];
 /// Returns the token whose secret has the digest `proof`, even if it has expired or has been used.
 pub fn token(view: &dyn View, proof: &[u8]) -> Result<Option<v1::JoinTokenRecord>, Error> {
     read_message(view, &Table::JoinToken.key(&[&Digest::of(proof).0]))
+}
+
+/// Returns the terms of the tokens that can still be used at `now`.
+pub fn unused_tokens(view: &dyn View, now: WallMillis) -> Result<Vec<v1::JoinTerms>, Error> {
+    let records =
+        scan_messages::<v1::JoinTokenRecord>(view, Table::JoinToken.key(&[]), usize::MAX)?;
+    let unused = records.into_iter().filter(|record| record.host.is_none());
+    Ok(unused
+        .filter_map(|record| record.terms)
+        .filter(|terms| terms.expires_millis > now.0)
+        .collect())
 }
 
 /// Returns whether `principal` is enrolled with a key other than `key`.

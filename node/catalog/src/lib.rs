@@ -27,12 +27,13 @@
 //! |---|---|
 //! | Storage | `overlay`, `keys`, `tables`, `queue`, `context`, [`state`], [`digest`] |
 //! | Records | [`trash`], [`objects`], `derived`, [`studies`], [`patients`], `patient_holds`, [`audit`], `txn`, `provenance`, [`review`], [`feed`] |
-//! | Rules | [`approval`], [`audit_batches`], [`conflicts`], [`retention`], [`rejections`], [`labels`], [`object_lock`], [`object_changes`], [`history`], [`tiering`], [`cold_rules`], [`shares`], `durability`, [`durability_floor`], `validation`, `write_quota`, [`tenant_usage`], `pack_usage`, `released`, `pending_packs` |
+//! | Rules | [`alarms`], [`sessions`], [`approval`], [`audit_batches`], [`conflicts`], [`retention`], [`rejections`], [`labels`], [`object_lock`], [`object_changes`], [`history`], [`tiering`], [`cold_rules`], [`shares`], `durability`, [`durability_floor`], `validation`, `write_quota`, [`tenant_usage`], `pack_usage`, `released`, `pending_packs` |
 //! | Versions and layout | `versions`, `cluster`, [`lease`] |
-//! | Operations | [`deletion`], [`erasure`], [`identity`], `restore`, [`buckets`], [`access`], [`backup`], `instance_uids`, `replacement`, `storage_quota`, `commit`, `reencode`, [`repair`], [`key_rotation`], [`packs`] |
+//! | Operations | [`deletion`], [`erasure`], [`identity`], `restore`, [`buckets`], [`access`], [`read_limit`], [`backup`], `instance_uids`, `replacement`, `storage_quota`, `commit`, `reencode`, [`repair`], [`key_rotation`], [`packs`] |
 //! | Dispatch | `command_audit`, `replay`, `machine`, [`rewind`] |
 
 pub mod access;
+pub mod alarms;
 pub mod approval;
 pub mod audit;
 pub mod audit_batches;
@@ -88,6 +89,7 @@ pub mod pending_versions;
 mod provenance;
 pub mod purged_studies;
 mod queue;
+pub mod read_limit;
 mod reencode;
 pub mod rejections;
 mod released;
@@ -101,6 +103,7 @@ pub mod review;
 pub mod rewind;
 pub mod root_key;
 pub mod search_terms;
+pub mod sessions;
 pub mod shares;
 pub mod state;
 mod storage_quota;

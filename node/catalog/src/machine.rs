@@ -33,7 +33,7 @@ use pacsvault_model::{
 
 use crate::{
     access::{self, Access},
-    approval,
+    alarms, approval,
     audit::AuditLog,
     audit_batches, audit_journal, backup, buckets,
     cluster::{Cluster, removal::RemovalRisks},
@@ -46,9 +46,9 @@ use crate::{
     object_lock,
     open_packs::{self, Member},
     overlay::Overlay,
-    packs, provenance, purged_studies, queue, reencode, released, removal, repair,
+    packs, provenance, purged_studies, queue, read_limit, reencode, released, removal, repair,
     replay::{self, Decision},
-    restore, retention, review, root_key, search_terms, shares, state, tiering,
+    restore, retention, review, root_key, search_terms, sessions, shares, state, tiering,
     txn::Txn,
     usage_history,
     versions::Versions,
@@ -515,9 +515,19 @@ impl Machine {
                 access::grant_emergency(txn, tenant, patient, reason)
             }
             GovernanceCommand::Record(event) => {
-                txn.audit.record_access(txn.overlay, context, event)?;
+                read_limit::check(txn.overlay, context.origin, event, context.time)?
+                    .map_or(Ok(()), Err)?;
+                if !event.action.is_empty() {
+                    txn.audit.record_access(txn.overlay, context, event)?;
+                }
+                read_limit::count(txn, event)?;
                 Ok(tiering::on_access(txn, event)?)
             }
+            GovernanceCommand::EndSession(digest) => {
+                sessions::end(txn.overlay, *digest, context.time);
+                Ok(())
+            }
+            GovernanceCommand::Acknowledge(alarm) => alarms::acknowledge(txn, alarm),
             GovernanceCommand::MergeJournal(entry) => audit_journal::merge(txn, entry),
             GovernanceCommand::Retain {
                 scope,
@@ -537,12 +547,12 @@ impl Machine {
                 purged_studies::tick(txn, &versions.open_packs)?;
                 object_lock::remove_expired(txn.overlay)?;
                 search_terms::remove_expired(txn.overlay, context.time)?;
+                sessions::remove_expired(txn.overlay, context.time)?;
+                read_limit::remove_expired(txn.overlay, context.time)?;
                 Ok(deletion::purge_expired(txn, versions)?)
             }
             GovernanceCommand::Purge(scope) => deletion::purge(txn, versions, scope),
-            GovernanceCommand::ResumeDeletions(tenant) => {
-                Ok(deletion::rate_limit::resume(txn, tenant)?)
-            }
+            GovernanceCommand::ResumeDeletions(tenant) => deletion::rate_limit::resume(txn, tenant),
             GovernanceCommand::Remove(removal) => removal::apply(txn, versions, removal),
             GovernanceCommand::Expunge(expunge) => {
                 deletion::expunge::expunge(txn, versions, expunge)

@@ -6,7 +6,7 @@
 
 use pacsvault_model::{
     catalog::{Error, View, view::Rows},
-    ids::{ObjectScope, Tenant},
+    ids::{ObjectScope, Tenant, WallMillis},
     wire::{decode_framed, parse_text},
 };
 use prost::Message;
@@ -15,6 +15,8 @@ use crate::{keys, overlay::Overlay};
 
 /// The number of rows read per scan.
 const SCAN_ROWS: usize = 1_024;
+/// The most rows that [`delete_days_before`] deletes in one log entry.
+const EXPIRED_ROWS_MAX: usize = 4_096;
 
 /// The tables. Each variant documents its rows as `key → value`. A scope is encoded by
 /// [`scope_prefix`].
@@ -41,6 +43,12 @@ pub(crate) enum Table {
     ApprovalRequest = 5,
     /// Tenant, subject → `EmergencyRecord`.
     Emergency = 6,
+    /// Warning code, 00, tenant, 00, subject → `Alarm`.
+    Alarm = 180,
+    /// Day u64, digest of a subject → the number (u32) of its patients. With the digest of a patient → empty.
+    PatientRead = 181,
+    /// Day u64, digest of a session or a token that ended on that day → empty.
+    EndedSession = 182,
     /// Study, share ID → `ShareRecord`.
     Share = 21,
     /// Share ID → `SharedStudyRecord`.
@@ -306,6 +314,27 @@ pub(crate) fn delete_prefix(overlay: &mut Overlay<'_>, prefix: Vec<u8>) -> Resul
         overlay.delete(row);
     }
     Ok(())
+}
+
+/// Deletes some of the rows of `table` whose keys begin with a day (u64) before `day`.
+pub(crate) fn delete_days_before(
+    overlay: &mut Overlay<'_>,
+    table: Table,
+    day: u64,
+) -> Result<(), Error> {
+    for (row, _) in overlay.scan(
+        &table.key(&[]),
+        &table.key(&[&day.to_be_bytes()]),
+        EXPIRED_ROWS_MAX,
+    )? {
+        overlay.delete(row);
+    }
+    Ok(())
+}
+
+/// Returns the number of the UTC day of `time`.
+pub(crate) fn day_of(time: WallMillis) -> u64 {
+    time.0 / 86_400_000
 }
 
 /// Returns the decoded values of the first `limit` rows whose keys begin with `prefix`.

@@ -9,9 +9,9 @@ use pacsvault_catalog::{
 };
 use pacsvault_model::{
     catalog::{Command, audit::AccessEvent, command::GovernanceCommand, reports::JobKind},
-    ids::{ObjectScope, Tenant},
+    ids::{Digest, ObjectScope, Tenant},
     policy::access_keys::REDACTED_SECRET,
-    wire::{parse_optional_text, parse_text, v1},
+    wire::{parse_fixed, parse_optional_text, parse_text, v1},
 };
 use pacsvault_ports::peer::Method;
 
@@ -20,6 +20,7 @@ use crate::{
     context::{Authorized, RequestContext},
     emergency::EmergencyScope,
     error::{Error, denied},
+    identity::check_not_ended,
     patients,
 };
 
@@ -27,6 +28,12 @@ pub async fn check_access(
     context: &RequestContext<'_>,
     request: v1::CheckAccessRequest,
 ) -> Result<Authorized<v1::CheckAccessResponse>, Error> {
+    if !request.session.is_empty() {
+        check_not_ended(
+            context.node,
+            Digest(parse_fixed("session", &request.session)?),
+        )?;
+    }
     let write_tenant: Option<Tenant> = parse_optional_text("write_tenant", &request.write_tenant)?;
     let original_scope: Option<ObjectScope> =
         parse_optional_text("original_scope", &request.original_scope)?;
@@ -124,6 +131,7 @@ pub async fn get_overview(
         policy.grants.clear();
         policy.blocked.clear();
         policy.access_keys.clear();
+        policy.read_limits.clear();
     }
     let can_read_secrets = context.is_allowed(Permission::ENCRYPT_SECRET, GrantScope::Cluster);
     if !can_read_secrets {
@@ -164,6 +172,9 @@ pub async fn get_overview(
         let hosts = request
             .full_policy
             .then(|| pacsvault_catalog::hosts::all(view));
+        let join_tokens = request
+            .full_policy
+            .then(|| pacsvault_catalog::hosts::unused_tokens(view, now));
         let packs = packs::totals(view)?;
         #[allow(clippy::cast_precision_loss, reason = "the result is an estimate")]
         let compressed_fraction = match packs.content_bytes {
@@ -174,6 +185,7 @@ pub async fn get_overview(
             history_millis: state::state(view)?.history_millis,
             compressed_fraction,
             hosts: hosts.transpose()?.unwrap_or_default(),
+            join_tokens: join_tokens.transpose()?.unwrap_or_default(),
             recovery,
             policy: Some(policy),
             holds,

@@ -22,12 +22,12 @@ use pacsvault_authz::{
     GrantScope, Permission, Requester,
     policy::{check_not_blocked, decide},
 };
-use pacsvault_catalog::audit;
+use pacsvault_catalog::{audit, gateways, read_limit};
 use pacsvault_model::{
     catalog::{audit::AccessEvent, command::GovernanceCommand},
     ids::{ObjectScope, Tenant},
     origin::{Origin, Principal, Source},
-    policy::BACKUP,
+    policy::{BACKUP, ReadLimit},
     wire::InvalidField,
 };
 use pacsvault_ports::{
@@ -38,7 +38,7 @@ use pacsvault_ports::{
 };
 
 use crate::{
-    error::{Error, replace_unless_permanent},
+    error::{Error, denied, replace_unless_permanent},
     failure_quota::Limits,
     failures,
     local::LocalNode,
@@ -291,9 +291,21 @@ impl RequestContext<'_> {
     }
 
     /// Ensures that a committed audit record covers this access. Proposes a record if none does.
-    pub async fn record(&self, event: AccessEvent) -> Result<(), Error> {
+    /// Denies a read that exceeds the requester's read limit.
+    pub async fn record(&self, mut event: AccessEvent) -> Result<(), Error> {
         let node = self.node;
         let origin = self.origin()?;
+        let reads_study = ["read", "export", ""].contains(&event.action.as_str())
+            && event.scopes.iter().any(|scope| scope.study().is_some());
+        if reads_study && !event.denied {
+            event.read_limit = self.read_limit(&origin)?;
+            // The catalog checks this again, because other reads may be in progress.
+            let view = node.view()?;
+            if let Some(rejection) = read_limit::check(view.as_ref(), &origin, &event, node.now()?)?
+            {
+                return Err(denied(rejection.to_string()));
+            }
+        }
         if let Some(isolation) = &node.parts.isolation
             && (self.is_stale || event.denied && isolation.is_isolated())
         {
@@ -314,6 +326,9 @@ impl RequestContext<'_> {
         Box::pin(node.propose(origin, vec![GovernanceCommand::Record(event).into()]))
             .await
             .map_err(|error| {
+                if error.code == ErrorCode::QuotaExceeded {
+                    return denied(error.message).0;
+                }
                 let text = format!(
                     "cannot return data because the access could not be written to the audit log: \
                      {error}"
@@ -327,6 +342,34 @@ impl RequestContext<'_> {
             node.recent_records.insert(session, now);
         }
         Ok(())
+    }
+
+    /// Counts `studies` toward the requester's read limit before a gateway or a share link discloses them on
+    /// its behalf.
+    pub async fn count_disclosure(&self, studies: Vec<ObjectScope>) -> Result<(), Error> {
+        if studies.is_empty() || self.read_limit(&self.origin()?)? == ReadLimit::NONE {
+            return Ok(());
+        }
+        self.record(self.describe_access("", studies)).await
+    }
+
+    /// Returns the read limit of `origin`. Nodes, backups and registered gateways read for the whole
+    /// hospital, so they have none unless the policy names them individually.
+    fn read_limit(&self, origin: &Origin) -> Result<ReadLimit, Error> {
+        let subject = origin.responsible_subject();
+        let is_service = match &origin.principal {
+            principal if principal.to_string() != subject => false,
+            Principal::Node(_) | Principal::Backup(_) => true,
+            Principal::Gateway(name) => gateways::is_registered(self.node.view()?.as_ref(), name)?,
+            Principal::Operator(_) | Principal::Auditor(_) => false,
+        };
+        let policy = self.node.policy();
+        let mut limits = policy.message().read_limits.iter();
+        if is_service && !limits.any(|limit| limit.subject == subject) {
+            return Ok(ReadLimit::NONE);
+        }
+        let limit = policy.read_limit(&subject, self.requester.groups());
+        Ok(limit.unwrap_or(ReadLimit::STANDARD))
     }
 
     /// Validates and encrypts free text, such as a reason. `field` names the request field in a
@@ -364,11 +407,16 @@ impl RequestContext<'_> {
 /// - A proposal that a node submits for another principal always names that node. The receiver adds
 ///   the name from the certificate of the connection.
 fn source_of(context: &RequestContext<'_>) -> Source {
+    let person = context.requester.person.as_ref();
+    let application = person.and_then(|person| person.application.as_ref());
     let mut source = Source {
         client: context
             .actor
             .as_ref()
             .map(|actor| actor.client_endpoint)
+            .unwrap_or_default(),
+        application: application
+            .map(|application| application.client_id.as_str().into())
             .unwrap_or_default(),
         ..Source::default()
     };

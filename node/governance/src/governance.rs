@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use pacsvault_catalog::{access, deletion::rate_limit};
-use pacsvault_model::ids::{Date, WallMillis};
+use pacsvault_catalog::deletion::rate_limit;
 use pacsvault_ports::{
     auth_failures::FailureCounter,
     peer::{ErrorCode, Warning},
 };
 
 use crate::{
+    alarms,
     error::Error,
     failures,
     jobs::{self, runner::StudyEditor},
@@ -61,21 +61,6 @@ impl Governance {
             if status.leader != Some(status.node) {
                 return Ok(Vec::new());
             }
-            let emergencies = access::emergency_grants(view.as_ref(), self.node.now()?)?
-                .into_iter()
-                .map(|grant| {
-                    let text = format!(
-                        "{} has emergency access in tenant {} until {}",
-                        grant.subject,
-                        grant.tenant,
-                        Date(WallMillis(grant.until_millis))
-                    );
-                    Warning::new(
-                        ErrorCode::EmergencyAccess,
-                        text,
-                        "review the reason with `pacsvault security audit show --action emergency`",
-                    )
-                });
             let suspensions = rate_limit::suspended_tenants(view.as_ref())?
                 .into_iter()
                 .map(|tenant| {
@@ -93,7 +78,8 @@ impl Governance {
                     )
                 });
             Ok::<_, Error>(
-                emergencies
+                alarms::warnings(view.as_ref())?
+                    .into_iter()
                     .chain(suspensions)
                     .chain(protection::warnings(&protection::status(&self.node)?))
                     .chain(usage::warnings(&self.node)?)

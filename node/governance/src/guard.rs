@@ -30,7 +30,7 @@ use pacsvault_ports::{
 };
 
 use crate::{
-    access, arrival, audit, buckets, config, conflicts, content,
+    access, alarms, arrival, audit, buckets, config, conflicts, content,
     context::{Authorized, RequestContext, count_unrecorded_denial},
     erasure,
     error::{Error, denied, replace_unless_permanent},
@@ -561,6 +561,9 @@ async fn dispatch(
         node_request!() => {
             let permit = guard_permit()?;
             shard_access::authorize_cache_use(context, &request).await?;
+            if let Request::AcknowledgeWarning(request) = &request {
+                Box::pin(alarms::acknowledge(context, request)).await?;
+            }
             let reply = if matches!(request, Request::GetShard(_) | Request::PutShard(_)) {
                 shard_access::serve(context, request).await?
             } else if let Request::SendGatewayHeartbeat(heartbeat) = request {

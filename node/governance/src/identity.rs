@@ -2,9 +2,11 @@
 //! which states on whose behalf the caller acts.
 
 use pacsvault_authz::{Requester, policy::check_not_blocked};
+use pacsvault_catalog::sessions;
 use pacsvault_model::{
+    ids::Digest,
     origin::Principal,
-    policy::{FRONT_END_KINDS, PURPOSES, access_keys::S3, check_subject},
+    policy::{FRONT_END_KINDS, PURPOSES, access_keys::S3, check_subject, token_digest},
     wire::InvalidField,
 };
 use pacsvault_ports::{
@@ -89,6 +91,17 @@ pub async fn identify(
             failures::count(node, Some(actor), Reason::InvalidToken, &caller);
         }
         requester.person = Some(verification?);
+        check_not_ended(node, token_digest(&actor.token))?;
     }
     Ok(requester)
+}
+
+/// Fails if a sign-out has revoked the session or the token with this digest.
+pub fn check_not_ended(node: &LocalNode, digest: Digest) -> Result<(), Error> {
+    let replica = node.replica()?;
+    if sessions::has_ended(replica.view().as_ref(), digest, replica.catalog_time())? {
+        let text = "the session has ended; sign in again";
+        return Err(RequestError::new(Class::Reject, ErrorCode::Unauthenticated, text).into());
+    }
+    Ok(())
 }

@@ -21,6 +21,7 @@
 //!   replication, repair and status requests.
 
 mod access;
+mod alarms;
 mod arrival;
 mod assessment;
 mod audit;

@@ -27,7 +27,7 @@ use pacsvault_model::{
     limits::VIEW_LEASE_MILLIS,
     origin::{Principal, USER_PREFIX},
     policy::has_second_approver,
-    wire::{InvalidField, Proposal},
+    wire::{InvalidField, Proposal, v1},
 };
 use pacsvault_ports::peer::{
     Class, ErrorCode, Method, Reply, Request, RequestError, rejection_to_error,
@@ -87,6 +87,7 @@ fn may_withdraw_instances(command: &Command) -> bool {
             | GovernanceCommand::Revert(..)
             | GovernanceCommand::RevertStudy(..)
             | GovernanceCommand::RevokeShare(..)
+            | GovernanceCommand::EndSession(_)
             | GovernanceCommand::Approve(_)
     )
 }
@@ -148,6 +149,8 @@ async fn authorize_and_submit(
     for command in commands {
         Box::pin(nearline::check_command(context, command)).await?;
     }
+    let sent = Vec::from_iter(proposal.iter().flat_map(sent_studies));
+    Box::pin(context.count_disclosure(sent)).await?;
     key_rotation::check_commits(context.node, &proposal)?;
     proposal.forbids_replacement |= !may_replace_content(context, &proposal);
     proposal.origin.principal = context.requester.principal.clone();
@@ -405,6 +408,17 @@ fn delete_permission(
             Permission::DELETE
         },
     )
+}
+
+/// Returns the studies that `command` sends to a peer.
+fn sent_studies(command: &Command) -> Vec<ObjectScope> {
+    match command.governance() {
+        Some(GovernanceCommand::Task(study, v1::job_task::Kind::Send(_))) => vec![study.clone()],
+        Some(GovernanceCommand::StartJob { steps, .. } | GovernanceCommand::Request(steps)) => {
+            steps.iter().flat_map(sent_studies).collect()
+        }
+        _ => Vec::new(),
+    }
 }
 
 /// Returns the study whose retention dates `command` sets, if any.

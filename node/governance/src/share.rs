@@ -177,6 +177,7 @@ pub async fn create_share(
         .await?;
     share.recipient = context.encrypt_text("recipient", &share.study.tenant, &recipient)?;
     share.patient = patient_to_share(context, &share).await?;
+    context.count_disclosure(vec![share.study.clone()]).await?;
     let digest = share.digest;
     // The leader does not accept a share link from another node.
     let command = GovernanceCommand::Share(Box::new(share));

@@ -279,6 +279,16 @@ impl Dispatcher {
                 .require_maintenance()?
                 .scrub_now(volume)
                 .map(|()| Reply::StartScrub(Accepted)),
+            Request::AcknowledgeWarning(request) => {
+                let volumes = node.volumes();
+                let all = volumes
+                    .all()
+                    .into_values()
+                    .map(|local| local.volume)
+                    .collect();
+                volumes.released().acknowledge(all, &request.code).await?;
+                Ok(Reply::AcknowledgeWarning(v1::AcknowledgeWarningResponse {}))
+            }
             Request::VerifyShards(VerifyShards { volume, shards }) => node
                 .shards
                 .verify_shards(volume, shards)

@@ -11,7 +11,9 @@
 //! - A stale copy can leave the window early when its volume is filling up, but only after this node
 //!   has verified every shard of its stripe (see `redundancy`).
 //! - Of the other shards, only a *young* one, whose write started within the window, is deletable
-//!   before its window ends. Its volume must be nearly full, and the node reports a warning.
+//!   before its window ends. Its volume must be nearly full. If its content is destroyed, the node
+//!   reports a warning.
+//! - A security warning ends only when it is acknowledged on this node.
 //! - The ledger is not synced, because a lost row only restarts the window of its shard.
 //!
 //! # Layout
@@ -50,9 +52,9 @@ const STALE_HEADROOM_PERCENT: u64 = 30;
 const UNUSUAL_PERCENT: u64 = 2;
 const UNUSUAL_BYTES_MIN: u64 = 64 << 20;
 /// The same share for old shards that are released for any reason, because a dishonest leader can
-/// disguise destruction as moves.
+/// disguise destruction as moves. Drains and rebalancing reach it too, so it is not a security warning.
 const UNUSUAL_OLD_PERCENT: u64 = 33;
-/// How long a warning lasts after its latest cause, unless the window is shorter.
+/// How long `PV-DATA-MOVED` lasts after its latest cause, unless the window is shorter.
 const WARNING_DURATION: Duration = Duration::from_secs(86_400);
 
 /// One released shard. All times in the ledger are values of the window clock.
@@ -74,7 +76,7 @@ struct Row {
     is_old: bool,
 }
 
-/// The sums of a volume's rows, and the times at which its warnings end.
+/// The sums of a volume's rows, and its warnings.
 #[derive(prost::Message, Clone, Copy, PartialEq)]
 struct Totals {
     #[prost(uint64, tag = "1")]
@@ -82,13 +84,18 @@ struct Totals {
     #[prost(uint64, tag = "2")]
     destroyed_bytes: u64,
     #[prost(uint64, tag = "3")]
-    unusual_until_millis: u64,
-    #[prost(uint64, tag = "4")]
-    protected_until_millis: u64,
-    #[prost(uint64, tag = "5")]
-    shortened_until_millis: u64,
+    moved_until_millis: u64,
+    #[prost(bool, tag = "4")]
+    has_destroyed_protected: bool,
+    #[prost(bool, tag = "5")]
+    has_shortened_window: bool,
     #[prost(uint64, tag = "6")]
     old_bytes: u64,
+    #[prost(bool, tag = "7")]
+    has_unusual_destruction: bool,
+    /// The part of `destroyed_bytes` that an operator has accepted.
+    #[prost(uint64, tag = "8")]
+    acknowledged_bytes: u64,
 }
 
 #[derive(Default)]
@@ -159,7 +166,7 @@ impl ReleasedShards {
                 } else if stale_since.is_some() && ledger.may_reclaim(shard, &row) {
                     released.if_redundant.push(shard);
                 } else if ledger.may_reclaim(shard, &row) {
-                    ledger.totals.shortened_until_millis = ledger.warning_end_millis();
+                    ledger.totals.has_shortened_window |= row.is_destroyed;
                     released.deletable.push(shard);
                 } else {
                     released.remaining = released.remaining.max(remaining);
@@ -236,35 +243,73 @@ impl ReleasedShards {
         };
         let now_millis = millis(history.now());
         let totals = self.totals.lock();
-        let is_active =
-            |end: fn(&Totals) -> u64| totals.values().map(end).any(|end| now_millis < end);
+        let is_active = |flag: fn(&Totals) -> bool| totals.values().any(flag);
         let destruction = |cause| {
             Warning::new(
                 ErrorCode::DestructionPending,
                 format!("{cause}, and its shards will be deleted when the recovery window ends"),
-                "review the audit log; if this was not intended, follow docs/runbooks/rewind.md",
+                "review the audit log; if this was not intended, follow docs/runbooks/rewind.md, and \
+                 otherwise run `pacsvault security acknowledge PV-DESTRUCTION-PENDING`",
             )
         };
         let mut warnings = Vec::new();
-        if is_active(|totals| totals.unusual_until_millis) {
-            warnings.push(destruction(
-                "an unusual amount of data was purged, moved or re-encoded",
+        if totals
+            .values()
+            .any(|totals| now_millis < totals.moved_until_millis)
+        {
+            warnings.push(Warning::new(
+                ErrorCode::DataMoved,
+                "a third of a volume's data was moved, re-encoded or purged within the recovery window",
+                "unless planned work explains this, run `pacsvault study verify`",
             ));
         }
-        if is_active(|totals| totals.protected_until_millis) {
+        if is_active(|totals| totals.has_unusual_destruction) {
+            warnings.push(destruction("an unusual amount of data was purged"));
+        }
+        if is_active(|totals| totals.has_destroyed_protected) {
             warnings.push(destruction(
                 "data that was under legal hold or retention was purged",
             ));
         }
-        if is_active(|totals| totals.shortened_until_millis) {
+        if is_active(|totals| totals.has_shortened_window) {
             warnings.push(Warning::new(
                 ErrorCode::WindowShortened,
-                "a nearly full volume has deleted released shards of recent writes before the end \
-                 of the recovery window",
-                "find out what fills the volumes, and add capacity",
+                "a nearly full volume has deleted recently purged data before the end of the \
+                 recovery window",
+                "find out what fills the volumes, add capacity, and run `pacsvault security \
+                 acknowledge PV-WINDOW-SHORTENED`",
             ));
         }
         warnings
+    }
+
+    /// Ends the security warnings with this code.
+    pub(crate) async fn acknowledge(
+        &self,
+        volumes: Vec<Arc<dyn ShardVolume>>,
+        code: &str,
+    ) -> Result<(), RequestError> {
+        let clear: fn(&mut Totals) = if code == ErrorCode::DestructionPending.as_str() {
+            |totals| {
+                totals.has_destroyed_protected = false;
+                totals.has_unusual_destruction = false;
+                totals.acknowledged_bytes = totals.destroyed_bytes;
+            }
+        } else if code == ErrorCode::WindowShortened.as_str() {
+            |totals| totals.has_shortened_window = false
+        } else {
+            return Ok(());
+        };
+        // This includes the volumes that have been removed since.
+        self.totals.lock().values_mut().for_each(clear);
+        for volume in volumes {
+            let work = move |ledger: &mut Ledger| {
+                clear(&mut ledger.totals);
+                Ok(())
+            };
+            self.with_ledger(volume.as_ref(), work).await?;
+        }
+        Ok(())
     }
 
     /// Runs `work` on the ledger of `volume`, and writes its changes atomically. Returns the default
@@ -371,21 +416,19 @@ impl Ledger {
             .put(row_key(self.volume, shard), encode_framed(&row));
         self.totals.retained_bytes += size_bytes;
         let usual_bytes = |percent: u64| (self.used_bytes / 100 * percent).max(UNUSUAL_BYTES_MIN);
-        let mut is_unusual = false;
         if row.is_destroyed {
             self.totals.destroyed_bytes += size_bytes;
-            is_unusual |= self.totals.destroyed_bytes > usual_bytes(UNUSUAL_PERCENT);
+            let new_bytes = self.totals.destroyed_bytes - self.totals.acknowledged_bytes;
+            self.totals.has_unusual_destruction |= new_bytes > usual_bytes(UNUSUAL_PERCENT);
         }
         if row.is_old {
             self.totals.old_bytes += size_bytes;
-            is_unusual |= self.totals.old_bytes > usual_bytes(UNUSUAL_OLD_PERCENT);
+            if self.totals.old_bytes > usual_bytes(UNUSUAL_OLD_PERCENT) {
+                let duration = self.history.window().min(WARNING_DURATION);
+                self.totals.moved_until_millis = millis(self.history.now() + duration);
+            }
         }
-        if is_unusual {
-            self.totals.unusual_until_millis = self.warning_end_millis();
-        }
-        if effect == Effect::DestroysProtected {
-            self.totals.protected_until_millis = self.warning_end_millis();
-        }
+        self.totals.has_destroyed_protected |= effect == Effect::DestroysProtected;
         Ok(row)
     }
 
@@ -396,6 +439,8 @@ impl Ledger {
             totals.retained_bytes = totals.retained_bytes.saturating_sub(row.size_bytes);
             if row.is_destroyed {
                 totals.destroyed_bytes = totals.destroyed_bytes.saturating_sub(row.size_bytes);
+                totals.acknowledged_bytes =
+                    totals.acknowledged_bytes.saturating_sub(row.size_bytes);
             }
             if row.is_old {
                 totals.old_bytes = totals.old_bytes.saturating_sub(row.size_bytes);
@@ -422,10 +467,6 @@ impl Ledger {
         };
         self.headroom_percent < limit_percent + RECLAIM_MARGIN_PERCENT
             && shard.write_id.time() > self.history.young_after()
-    }
-
-    fn warning_end_millis(&self) -> u64 {
-        millis(self.history.now() + self.history.window().min(WARNING_DURATION))
     }
 }
 

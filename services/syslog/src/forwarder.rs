@@ -327,8 +327,8 @@ impl<'a> Forwarder<'a> {
     /// Formats an audit record as a syslog frame that contains a DICOM audit message.
     fn frame_record(&self, line: &AuditLine) -> ForwardResult<String> {
         let record = parse_record(&line.line)?;
-        let is_alert =
-            record.denied || ["emergency", "suspend-deletions"].contains(&record.action.as_str());
+        let is_alert = record.denied
+            || ["emergency", "mass-read", "suspend-deletions"].contains(&record.action.as_str());
         let priority = if is_alert {
             PRIORITY_WARNING
         } else {

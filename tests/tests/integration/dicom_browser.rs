@@ -21,6 +21,11 @@ fn pages_explain_a_site_outage() -> anyhow::Result<()> {
 }
 
 #[test]
+fn sessions_end_on_a_shared_workstation() -> anyhow::Result<()> {
+    run_gateway_script(TMP_DIR, "sessions", "shared_workstation", 1)
+}
+
+#[test]
 #[ignore = "downloads OHIF and an identity provider with npm"]
 fn ohif_signs_in_and_is_audited_as_the_user() -> anyhow::Result<()> {
     run_gateway_script(TMP_DIR, "ohif", "sign_in_and_view", 1)

@@ -19,6 +19,11 @@ fn users_can_use_mfa_approval_and_emergency_access() -> anyhow::Result<()> {
 }
 
 #[test]
+fn mass_reading_is_reported_and_limited() -> anyhow::Result<()> {
+    run_case("mass_reading")
+}
+
+#[test]
 fn audit_log_is_complete_and_tamper_evident() -> anyhow::Result<()> {
     run_case("audit")
 }

@@ -173,7 +173,7 @@ def link_survives_sign_in(page):
     activate(page, 'input[name="sub"][required]', "alice")
     expect_anna(page)
     page.click("#sign-out")
-    page.wait_for_text("Shared token")
+    page.wait_for("location.pathname.endsWith('/end_session')")
 
     # An abandoned link must not replace a later one.
     follow_link(page, "requestType=PATIENT&patientID=100^^^SOUTH")

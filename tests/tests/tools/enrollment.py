@@ -227,7 +227,8 @@ def bad_token_leaves_nothing_behind():
     valid = token("node@a")
     run(f"cluster host join {valid[:-3]} {options}", "mistyped")
     run(f"cluster host join {valid} {options.replace('--name spare', '--name a1')}", "is in use")
-    run("cluster host revoke-tokens")
+    [listed] = [row for row in map(json.loads, run("access credentials --json").splitlines()) if row["kind"] == "join-token"]
+    run(listed["revoke"].removeprefix("pacsvault "))
     run(f"cluster host join {valid} {options}", "revoked")
     assert not Path("spare").exists() and not os.listdir("spare-disk")
 

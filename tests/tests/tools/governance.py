@@ -110,13 +110,13 @@ def wait_until(description, condition, seconds=60):
         time.sleep(0.2)
 
 
-def start_gateway(port, token):
+def start_gateway(port, token, **environment):
     """Starts a second gateway, which has only a web endpoint and requires authentication."""
     Path("gateway/token").write_text(token)
     cluster = "\n".join(f"{key} = {json.dumps(value)}" for key, value in GATEWAY["cluster"].items())
     Path("gateway/second.toml").write_text(f'[cluster]\n{cluster}\n[web]\nlisten = "127.0.0.1:{port}"\ntoken_file = "token"\n')
     log = CLEANUP.enter_context(open("gateway/second.log", "a"))
-    process = start([f"{BIN_DIR}/pacsvault-gateway", "--config", "gateway/second.toml"], stdout=log, stderr=log)
+    process = start([f"{BIN_DIR}/pacsvault-gateway", "--config", "gateway/second.toml"], stdout=log, stderr=log, env=os.environ | environment)
 
     def is_listening():
         with socket.socket() as connection:
@@ -538,7 +538,10 @@ def user_authentication():
     )
     login(" --mfa", acr="gold", auth_time=int(time.time()))
     run_cli("study delete 1.3 --yes")
+    [saved] = Path().rglob("login-*.json")
+    copied_token = json.loads(saved.read_text())["tokens"]["id_token"]
     run_cli("access logout")
+    run_cli("ls", "PV-UNAUTHENTICATED", token=copied_token)
 
     head, claims, _ = provider.token("alice").split(".")
     unsigned = base64.urlsafe_b64encode(b'{"alg":"none"} ').decode()
@@ -572,7 +575,7 @@ def user_authentication():
         console.get("/api/status").status_code,
         console.post("/sign-out").status_code,
         console.get("/api/status").status_code,
-    ] == [200, 303, 401]
+    ] == [200, 200, 401]
     assert copied.get("/api/status").status_code == 401, "a copy of the cookie is still valid after the sign-out"
     erin = browser(WEB, "erin")
     study_statuses = lambda: [erin.get(f"/dicom-web/studies/{study}").status_code for study in ["1.1", "1.2"]]
@@ -629,6 +632,49 @@ def user_authentication():
     approve_with_second_certificate(["storage", "profile", "set", "other=2+1:1 node", "--allow-write-outage"])
     approve = re.search(r"access approval approve \w+", run("cluster config set healing.scrub_interval 90d").stderr)[0]
     assert "set healing.scrub_interval" in str(run_cli(approve, cert=issue_certificate("operator", "reviewer")))
+
+
+def mass_reading():
+    """Reads more patients than the default threshold through each interface, and acknowledges the warnings."""
+    provider = Provider().trust()
+    studies = [f"1.{number}" for number in range(1, 502)]
+    Path("many").mkdir()
+    for study in studies:
+        Path(f"many/{study}.dcm").write_bytes(encode_dataset(image(study, "P" + study)))
+    run_cli("study put many")
+    run_cli("access grant group/nurses reader emergency")
+    alarms = lambda: [entry["message"].split()[0] for entry in json.loads(run("status").stdout.splitlines()[0])["warnings"]]
+    get = lambda study, token, path="": HTTP.get(f"{WEB}/dicom-web/studies/{study}{path}", headers=bearer(token)).status_code
+    rita = provider.token("rita", groups=["nurses"])
+    assert {get(study, rita) for study in studies} == {200}
+    wait_until("the warning", lambda: alarms() == ["user/rita"])
+    run_cli("security acknowledge PV-MASS-READ", "must acknowledge", cert=issue_certificate("operator", "rita"))
+    run_cli("security acknowledge PV-MASS-READ", cert=issue_certificate("auditor", "eve"))
+    assert alarms() == [] and run_cli("security audit show --action acknowledge")
+
+    for subject in ["group/nurses", "ae/*", "operator/*"]:
+        run_cli(f"access limit {subject} --max 1")
+    run_cli("access limit ae/PACS --warn 0")
+    nina = provider.token("nina", groups=["nurses"])
+    instance = "/series/1.2.1/instances/1.2.1.1"
+    assert get("1.1", nina) == 200
+    assert {get("1.2", nina, path) for path in ["", "/metadata", instance, instance + "/frames/1"]} == {403}
+    run_cli("access emergency --patient P1.2 --reason unconscious", token=nina)
+    assert get("1.2", nina) == 200
+
+    def retrieve(ae_title, study):
+        return dimse(ae_title, lambda association, query: association.send_c_get(query.update({"StudyInstanceUID": study}) or query, GET))
+
+    assert [retrieve(title, study) == 0 for title in ["DESK", "PACS"] for study in ["1.1", "1.2"]] == [True, False, True, True]
+    for name, option in [("direct", ""), ("thin", "--via-node")]:
+        cert = issue_certificate("operator", name)
+        run_cli(f"study get 1.1 --out {name} {option}", cert=cert)
+        run_cli(f"study get 1.2 --out {name} {option}", "patients per day", cert=cert)
+    for line in ["study send 1.3 --to PEER", f"exchange share create 1.3 --gateway {WEB} --recipient someone --purpose treatment"]:
+        run_cli(line, "patients per day", cert=cert)
+    claim = [("pacsvault-for", "ae/PACS")]
+    assert call("Catalog/Lookup", {"key": object_key("1.3")}, cert=cert, headers=claim) == "PERMISSION_DENIED"
+    assert sorted(alarms()) == ["ae/DESK", "operator/direct", "operator/thin", "user/nina", "user/nina"]
 
 
 def verifiers_accept(file, earlier=None, partial=""):

@@ -21,13 +21,16 @@ PROVIDER = """
 import Provider from "oidc-provider";
 const [issuer, viewer, audience] = process.argv.slice(1);
 const provider = new Provider(issuer, {
-  clients: [{ client_id: "ohif", token_endpoint_auth_method: "none", redirect_uris: [`${viewer}/callback`] }],
+  clients: [
+    { client_id: "ohif", token_endpoint_auth_method: "none", redirect_uris: [`${viewer}/callback`] },
+    { client_id: "pacsvault", token_endpoint_auth_method: "none", redirect_uris: [`${viewer}/sign-in/oidc`] },
+  ],
   clientBasedCORS: () => true,
   features: {
     resourceIndicators: {
       defaultResource: () => audience,
       useGrantedResource: () => true,
-      getResourceServerInfo: () => ({ scope: "dicomweb", accessTokenFormat: "jwt" }),
+      getResourceServerInfo: () => ({ scope: "dicomweb pacsvault.writer", accessTokenFormat: "jwt" }),
     },
   },
 });

@@ -322,6 +322,8 @@ def reader_is_offered_no_change(page):
     page.activate("Patient name")
     assert listed_studies(page)[-2:] == [OMAR_STUDY, TEMPORARY_STUDY]
     page.activate("Sign out")
+    page.wait_for("location.pathname.endsWith('/end_session')")
+    page.open(WEB)
     page.wait_for_text("Shared token")
     page.check("sign-in")
 

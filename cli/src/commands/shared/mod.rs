@@ -8,6 +8,7 @@ pub mod health;
 pub mod health_report;
 pub mod jobs;
 pub mod keyring;
+pub mod overview;
 pub mod retention_status;
 pub mod version;
 pub mod view;

@@ -379,6 +379,10 @@ fn governance_commands_match_the_table() {
             "go DirectToLeader set-config:operator,access-admin cluster",
         ),
         (
+            GovernanceCommand::Acknowledge(Default::default()),
+            "go CreatedByLeader Internal",
+        ),
+        (
             GovernanceCommand::ResumeDeletions(tenant()),
             "go DirectToLeader resume-deletions:operator! tenant",
         ),

@@ -4,7 +4,7 @@ use pacsvault_authz::{
     GrantScope, Permission, Requester,
     policy::{Denial, decide},
 };
-use pacsvault_model::{ids::Tenant, origin::Principal, policy::Policy};
+use pacsvault_model::{ids::Tenant, origin::Principal, policy::Policy, wire::v1};
 
 fn principal(text: &str) -> Principal {
     text.parse().expect("the principal is valid")
@@ -82,4 +82,27 @@ fn denial_names_the_command_that_grants_the_role() {
         let command = format!("`pacsvault access grant {arguments}`");
         assert!(message.ends_with(&command), "{message}");
     }
+}
+
+#[test]
+fn read_limit_of_a_subject_precedes_that_of_its_group_and_its_kind() {
+    let mut policy = Policy::development().message().clone();
+    for (subject, limit) in [("user/*", 1), ("group/nurses", 2), ("user/alice", 3)] {
+        policy.read_limits.push(v1::ReadLimit {
+            subject: subject.to_owned(),
+            max_patients_per_day: Some(limit),
+            ..v1::ReadLimit::default()
+        });
+    }
+    let policy = Policy::try_from(policy).expect("the policy is valid");
+    let nurses = ["group/nurses".to_owned()];
+    let limit = |subject, groups| {
+        policy
+            .read_limit(subject, groups)
+            .map(|limit| limit.max_patients)
+    };
+    assert_eq!(limit("user/alice", &nurses[..]), Some(3));
+    assert_eq!(limit("user/bob", &nurses), Some(2));
+    assert_eq!(limit("user/carol", &[]), Some(1));
+    assert_eq!(limit("ae/CT", &[]), None);
 }

@@ -34,6 +34,12 @@ fn policy_lines(policy: &v1::Policy) -> Vec<String> {
             .iter()
             .map(|subject| line("blocked", subject)),
     );
+    lines.extend(
+        policy
+            .read_limits
+            .iter()
+            .map(|limit| line("read_limit", limit)),
+    );
     for tenant in &policy.tenants {
         let mut settings = tenant.clone();
         let kind = format!("retention_rule tenant={}", quote(&tenant.name));

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use crate::{
     ids::{Digest, LogIndex, ObjectScope, WallMillis},
     origin::Origin,
+    policy::ReadLimit,
 };
 
 /// The maximum length of [`AccessEvent::detail`] in bytes, which is that of an object name.
@@ -19,7 +20,8 @@ pub const ENCRYPTED_TERMS_BYTES_MAX: usize = SEARCH_TERMS_BYTES_MAX + 128;
 /// [`crate::audit::Record`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AccessEvent {
-    /// The operation, such as `read`.
+    /// The operation, such as `read`. If it is empty, the access only counts toward the read limit,
+    /// because another command writes its record.
     pub action: String,
     /// The accessed scopes, each of which gets its own record. An empty list produces one record
     /// for the entire cluster.
@@ -38,6 +40,8 @@ pub struct AccessEvent {
     /// The terms of a search. A search has only one record, which belongs to the tenant and lists
     /// the other scopes as the studies that were returned.
     pub search_terms: Option<SearchTerms>,
+    /// The limit that applies to the caller. It is the default value unless studies are read.
+    pub read_limit: ReadLimit,
 }
 
 /// The terms of a search, which are PHI.

@@ -608,6 +608,10 @@ pub enum GovernanceCommand {
     },
     /// Grants the caller emergency access to a patient's studies, given an encrypted reason.
     Emergency(Tenant, Pseudonym, Bytes),
+    /// Revokes the browser session or the ID token with this digest.
+    EndSession(Digest),
+    /// Ends a security warning.
+    Acknowledge(v1::Alarm),
     /// Changes patient identities, rejects instances or closes a conflict.
     Identity(IdentityCommand),
     /// Creates a share link.
@@ -676,6 +680,8 @@ impl GovernanceCommand {
             | Self::Host(_)
             | Self::BeginMigration { .. }
             | Self::Emergency(..)
+            | Self::EndSession(_)
+            | Self::Acknowledge(_)
             | Self::Identity(_)
             | Self::Share(_)
             | Self::RevokeShare(..)

@@ -64,6 +64,7 @@ pub fn describe(command: &Kind) -> String {
             )
         }
         Kind::RevokeTokens(_) => "revoke all join tokens".to_owned(),
+        Kind::RevokeToken(id) => format!("revoke join token {}", digest(id)),
         Kind::Admit(host) => format!(
             "admit {} {} with key {}",
             role_name(host.role()),

@@ -204,6 +204,7 @@ fn validate_member(
 
 /// A change to the packs of a study or bucket.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "`Command` boxes it")]
 pub enum PackCommand {
     /// Records a pending pack, whose members are copies of existing versions. It releases nothing.
     Prepare {

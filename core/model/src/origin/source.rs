@@ -115,6 +115,8 @@ pub struct Source {
     /// The nodes that passed the request on, in order, at most [`RELAYS_MAX`]. Each node is added
     /// by the node that received the request from it, so a sender cannot omit itself.
     pub relays: Vec<NodeName>,
+    /// The OAuth client that holds the access token of the request, or an empty string.
+    pub application: Box<str>,
 }
 
 impl Source {

@@ -20,6 +20,7 @@ use crate::{
     },
     config::ConfigChange,
     ids::{Digest, LogIndex, VersionNumber, WallMillis},
+    policy::ReadLimit,
 };
 
 impl From<&GovernanceCommand> for v1::GovernanceCommand {
@@ -119,6 +120,8 @@ impl From<&GovernanceCommand> for v1::GovernanceCommand {
             GovernanceCommand::Host(kind) => Kind::Host(v1::HostCommand {
                 kind: Some(kind.clone()),
             }),
+            GovernanceCommand::EndSession(digest) => Kind::EndSession(copy_bytes(&digest.0)),
+            GovernanceCommand::Acknowledge(alarm) => Kind::Acknowledge(alarm),
             GovernanceCommand::ResumeDeletions(tenant) => Kind::Resume(tenant.to_string()),
             GovernanceCommand::BeginMigration { study, acquired_at } => {
                 Kind::BeginMigration(v1::BeginMigration {
@@ -234,6 +237,8 @@ impl TryFrom<v1::GovernanceCommand> for GovernanceCommand {
             ),
             Kind::ChangeConfig(body) => Self::ChangeConfig(ConfigChange(body)),
             Kind::Host(body) => Self::Host(required("host", body.kind)?),
+            Kind::EndSession(body) => Self::EndSession(Digest(parse_fixed("end_session", &body)?)),
+            Kind::Acknowledge(body) => Self::Acknowledge(body),
             Kind::Resume(body) => Self::ResumeDeletions(parse_text("resume", &body)?),
             Kind::BeginMigration(body) => Self::BeginMigration {
                 study: parse_scope(&body.scope)?,
@@ -316,6 +321,8 @@ impl From<AccessEvent> for v1::AccessEvent {
             recipient: event.recipient,
             detail: event.detail,
             failure_count: event.failure_count,
+            warn_patients: event.read_limit.warn_patients,
+            max_patients: event.read_limit.max_patients,
             search_terms: event.search_terms.map(|terms| v1::SearchTerms {
                 encrypted: terms.encrypted,
                 fingerprint: copy_bytes(&terms.fingerprint.0),
@@ -353,6 +360,10 @@ impl TryFrom<v1::AccessEvent> for AccessEvent {
             recipient: message.recipient,
             detail: message.detail,
             failure_count: message.failure_count,
+            read_limit: ReadLimit {
+                warn_patients: message.warn_patients,
+                max_patients: message.max_patients,
+            },
             search_terms: message.search_terms.map(parse_terms).transpose()?,
         })
     }

@@ -3,7 +3,7 @@
 use core::net::IpAddr;
 
 use super::{InvalidField, Parsed, copy_bytes, parse_fixed, parse_text, v1};
-use crate::origin::{Endpoint, Fingerprint, RELAYS_MAX, Source};
+use crate::origin::{Endpoint, Fingerprint, ON_BEHALF_OF_BYTES_MAX, RELAYS_MAX, Source};
 
 impl From<&Source> for v1::Source {
     fn from(source: &Source) -> Self {
@@ -11,6 +11,7 @@ impl From<&Source> for v1::Source {
             connection: endpoint_message(source.connection),
             client: endpoint_message(source.client),
             relays: source.relays.iter().map(ToString::to_string).collect(),
+            application: source.application.to_string(),
         }
     }
 }
@@ -22,11 +23,16 @@ impl TryFrom<v1::Source> for Source {
             let rule = format!("must contain at most {RELAYS_MAX} names");
             return Err(InvalidField::new("relays", rule));
         }
+        if message.application.len() > ON_BEHALF_OF_BYTES_MAX {
+            let rule = format!("must be at most {ON_BEHALF_OF_BYTES_MAX} bytes long");
+            return Err(InvalidField::new("application", rule));
+        }
         let relays = message.relays.iter().map(|name| parse_text("relays", name));
         Ok(Self {
             connection: parse_endpoint(&message.connection.unwrap_or_default())?,
             client: parse_endpoint(&message.client.unwrap_or_default())?,
             relays: relays.collect::<Parsed<_>>()?,
+            application: message.application.into(),
         })
     }
 }

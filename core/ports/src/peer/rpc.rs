@@ -355,6 +355,13 @@ declare_rpcs! {
             roles: RoleRule::ADMINISTER, permission: Permission::OPERATE, check: Cluster,
             effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,
         }
+        /// Ends the security warnings that the node reports.
+        AcknowledgeWarning = "/pacsvault.admin.v1.Admin/AcknowledgeWarning" {
+            request: Box<v1::AcknowledgeWarningRequest> as Generated,
+            reply: v1::AcknowledgeWarningResponse as Generated,
+            roles: RoleRule::ACKNOWLEDGE, permission: Permission::ACKNOWLEDGE, check: Cluster,
+            effect: Mutating, policy: Latest, actor: Always, lane: Control,
+        }
         /// Verifies shards on disk, and returns one result for each, in order.
         VerifyShards = "/pacsvault.admin.v1.Admin/VerifyShards" {
             request: VerifyShards as Converted<v1::VerifyShardsRequest>,

@@ -32,7 +32,11 @@ use std::{
 
 use http::{HeaderMap, StatusCode, Version};
 use pacsvault_model::networks::Networks;
-use pacsvault_model::{ids::WallMillis, origin::Endpoint, wire::v1::Oidc};
+use pacsvault_model::{
+    ids::{Digest, WallMillis},
+    origin::Endpoint,
+    wire::v1::Oidc,
+};
 use pacsvault_ports::{
     auth_failures::{self, Reason},
     peer::{Class, ErrorCode, RequestError},
@@ -59,8 +63,9 @@ const STEP_UP: &str = "mfa";
 /// Browsers limit a cookie to 4,096 bytes, so a session can occupy several.
 const COOKIE_VALUE_BYTES_MAX: usize = 3_900;
 const SESSION_COOKIES_MAX: usize = 6;
-/// How often the time of a session's last request is renewed.
-const ACTIVITY_INTERVAL_MS: u64 = 60_000;
+/// The cookie that outlasts a user's session. The next sign-in in that browser may be by another person, so
+/// it must not rely on the session at the provider.
+const PREVIOUS_SIGN_IN_COOKIE: &str = "used";
 /// The minimum token length. 24 hexadecimal digits provide 96 bits, which are infeasible to guess
 /// over a network.
 const TOKEN_CHARS_MIN: usize = 24;
@@ -207,6 +212,7 @@ pub struct WebRequest {
     session_parts: Vec<String>,
     activity: String,
     login_secret: Option<String>,
+    has_previous_sign_in: bool,
     purpose: String,
     /// Whether the request is addressed to a loopback name and shows no sign of a proxy.
     is_local: bool,
@@ -232,6 +238,14 @@ pub struct SignInRedirect {
     pub location: String,
     /// The values of the `Set-Cookie` headers.
     pub cookies: Vec<String>,
+}
+
+/// A session that this process has ended, and that the cluster and the provider must still end.
+pub struct SignOut {
+    /// The values of the `Set-Cookie` headers that delete its cookies.
+    pub cookies: Vec<String>,
+    pub session: Option<Digest>,
+    pub tokens: Option<Tokens>,
 }
 
 /// Authenticates requests to a web interface. See the module documentation for the rules.
@@ -329,6 +343,11 @@ impl HttpAuthenticator {
             session_parts,
             activity: activity.unwrap_or_default().to_owned(),
             login_secret: login_secret.map(str::to_owned),
+            has_previous_sign_in: cookie(
+                headers,
+                &self.cookie_name(PREVIOUS_SIGN_IN_COOKIE, &source),
+            )?
+            .is_some(),
             purpose: purpose.unwrap_or_default().to_owned(),
             is_local: !is_proxied && source.address.is_loopback() && has_loopback_host(&source),
             source,
@@ -450,6 +469,7 @@ impl HttpAuthenticator {
         let mut login = Login::new(format!("{}{OIDC_PATH}", source.origin()));
         if query.is_empty() || query == STEP_UP {
             login.secret = format!("{query}.{}", login.secret);
+            login.requires_prompt = request.has_previous_sign_in;
             let location = login
                 .authorization_url(oidc, query == STEP_UP)
                 .map_err(HttpAuthError::SignIn)?;
@@ -468,6 +488,7 @@ impl HttpAuthenticator {
         })?;
         let mut cookies = self.start_session(request, user_credential(tokens)?, now)?;
         cookies.push(self.expired_cookie("login", source));
+        cookies.push(self.cookie(PREVIOUS_SIGN_IN_COOKIE, source, "1", "Lax"));
         let location = if login.secret.starts_with(STEP_UP) {
             "/#/verified"
         } else {
@@ -512,21 +533,40 @@ impl HttpAuthenticator {
         self.session_cookies(request, &session)
     }
 
-    /// Returns the `Set-Cookie` value that restarts the idle timeout of the request's session, unless
-    /// that has just happened.
-    pub fn record_activity(&self, request: &WebRequest, now: WallMillis) -> Option<String> {
-        let (session, idle_ms) = self.resume(request, now)?;
-        (idle_ms >= ACTIVITY_INTERVAL_MS).then(|| self.activity_cookie(request, &session, now))
+    /// Returns the digest under which the cluster knows the session that authenticates `request`, if any.
+    pub fn session_digest(&self, request: &WebRequest, now: WallMillis) -> Option<Digest> {
+        let (session, _) = self.resume(request, now)?;
+        request.bearer_token.is_none().then(|| session.digest())
     }
 
-    /// Ends the session of a request, and returns the `Set-Cookie` values that delete its cookies.
-    pub fn sign_out(&self, request: &WebRequest) -> Vec<String> {
-        self.sessions.end(&request.session_parts.concat());
+    /// Returns the time until the request's session ends without further input.
+    pub fn remaining_time(&self, request: &WebRequest, now: WallMillis) -> Option<Duration> {
+        Some(Duration::from_millis(self.resume(request, now)?.1))
+    }
+
+    /// Returns the `Set-Cookie` value that restarts the idle timeout of the request's session. Only input
+    /// from the user may cause this.
+    pub fn record_activity(&self, request: &WebRequest, now: WallMillis) -> Option<String> {
+        let (session, _) = self.resume(request, now)?;
+        Some(self.activity_cookie(request, &session, now))
+    }
+
+    /// Ends the session of a request in this process.
+    pub fn sign_out(&self, request: &WebRequest) -> SignOut {
+        let session = self.sessions.end(&request.session_parts.concat());
         let kinds = (0..request.session_parts.len().max(1)).map(session_cookie);
-        kinds
+        let cookies = kinds
             .chain(["activity".to_owned()])
             .map(|kind| self.expired_cookie(&kind, &request.source))
-            .collect()
+            .collect();
+        SignOut {
+            cookies,
+            session: session.as_ref().map(Session::digest),
+            tokens: session.and_then(|session| match session.credential {
+                SessionCredential::User(tokens) => Some(tokens),
+                SessionCredential::SharedToken(_) => None,
+            }),
+        }
     }
 
     /// Replaces the session of a request with a new one, and returns the `Set-Cookie` values. The
@@ -537,8 +577,9 @@ impl HttpAuthenticator {
         credential: SessionCredential,
         now: WallMillis,
     ) -> Result<Vec<String>, HttpAuthError> {
+        let previous = self.resume(request, now).map(|(session, _)| session);
         self.sessions.end(&request.session_parts.concat());
-        let session = Session::new(credential, now);
+        let session = Session::new(credential, previous.as_ref(), now);
         let mut cookies = self.session_cookies(request, &session)?;
         cookies.push(self.activity_cookie(request, &session, now));
         Ok(cookies)

@@ -5,22 +5,22 @@
 //! - Every process with the same key can resume a session.
 //! - The key grants no access, because a session only carries a credential that is checked again for
 //!   each request.
-//! - The time of the last request has a cookie of its own. A slow response that renews it therefore
+//! - The time of the user's last input has a cookie of its own. A slow response that renews it therefore
 //!   cannot overwrite tokens that were refreshed in the meantime.
 //! - A process remembers the last [`ENDED_SESSIONS_MAX`] sessions that it has ended. Other processes
-//!   do not learn of them.
+//!   learn of a sign-out from the cluster.
 
 use std::collections::VecDeque;
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
-use pacsvault_model::ids::WallMillis;
+use pacsvault_model::ids::{Digest, WallMillis};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::oidc::Tokens;
 
-/// A session ends after this time without a request.
+/// A session ends after this time without input from the user.
 pub(super) const IDLE_TIMEOUT_MS: u64 = 30 * 60_000;
 /// A session ends this long after the sign-in, regardless of activity.
 pub(super) const ABSOLUTE_TIMEOUT_MS: u64 = 8 * 3_600_000;
@@ -37,17 +37,30 @@ pub(super) enum SessionCredential {
 #[derive(Serialize, Deserialize)]
 pub(super) struct Session {
     id: u64,
+    /// The ID of the first of the sessions that have replaced each other in this browser.
+    first_id: u64,
     started_ms: u64,
     pub credential: SessionCredential,
 }
 
 impl Session {
-    pub(super) fn new(credential: SessionCredential, now: WallMillis) -> Self {
+    pub(super) fn new(
+        credential: SessionCredential,
+        previous: Option<&Self>,
+        now: WallMillis,
+    ) -> Self {
+        let id = u64::from_be_bytes(random());
         Self {
-            id: u64::from_be_bytes(random()),
+            id,
+            first_id: previous.map_or(id, |previous| previous.first_id),
             started_ms: now.0,
             credential,
         }
+    }
+
+    /// Identifies this session and those that it has replaced to the cluster.
+    pub(super) fn digest(&self) -> Digest {
+        Digest::of(&self.first_id.to_be_bytes())
     }
 
     pub(super) fn same_site(&self) -> &'static str {
@@ -83,7 +96,7 @@ impl Sessions {
         self.encrypt(&session.id.to_be_bytes(), &now.0)
     }
 
-    /// Returns an active session and the milliseconds for which it has been idle.
+    /// Returns an active session and the milliseconds until it ends without further input.
     pub(super) fn resume(
         &self,
         cookie: &str,
@@ -95,19 +108,23 @@ impl Sessions {
         let idle_ms = now
             .0
             .abs_diff(self.decrypt(&session.id.to_be_bytes(), activity)?);
-        let is_active = idle_ms < IDLE_TIMEOUT_MS
-            && now.0.abs_diff(session.started_ms) < ABSOLUTE_TIMEOUT_MS
-            && !self.lock_ended().contains(&session.id);
-        is_active.then_some((session, idle_ms))
+        let remaining_ms = IDLE_TIMEOUT_MS
+            .saturating_sub(idle_ms)
+            .min(ABSOLUTE_TIMEOUT_MS.saturating_sub(now.0.abs_diff(session.started_ms)));
+        let is_active = remaining_ms > 0 && !self.lock_ended().contains(&session.id);
+        is_active.then_some((session, remaining_ms))
     }
 
-    pub(super) fn end(&self, cookie: &str) {
-        let session = self.decrypt::<Session>(&[], cookie);
+    /// Ends a session in this process, and returns it unless that has already happened.
+    pub(super) fn end(&self, cookie: &str) -> Option<Session> {
+        let session = self.decrypt::<Session>(&[], cookie)?;
         let mut ended = self.lock_ended();
-        if let Some(session) = session.filter(|session| !ended.contains(&session.id)) {
-            ended.push_front(session.id);
-            ended.truncate(ENDED_SESSIONS_MAX);
+        if ended.contains(&session.id) {
+            return None;
         }
+        ended.push_front(session.id);
+        ended.truncate(ENDED_SESSIONS_MAX);
+        Some(session)
     }
 
     fn encrypt(&self, context: &[u8], value: &impl Serialize) -> String {

@@ -155,7 +155,7 @@ fn sign_out_invalidates_the_session() {
     let server = Server::with_token();
     let session = server.session();
     let other_session = server.session();
-    let cookies = server.authenticator.sign_out(&session);
+    let cookies = server.authenticator.sign_out(&session).cookies;
     assert!(cookies.iter().all(|cookie| cookie.ends_with("Max-Age=0")));
     assert_eq!(server.subject(&session, NOW), "401");
     assert_eq!(server.subject(&other_session, NOW), "web/token");
@@ -168,6 +168,12 @@ fn sign_in_replaces_the_session_id() {
     let planted = server.session();
     let session = server.sign_in(&planted);
     assert_eq!(server.subject(&planted, NOW), "401");
+    let elsewhere = Server::with_token().authenticator;
+    assert_eq!(
+        elsewhere.session_digest(&planted, NOW),
+        server.authenticator.session_digest(&session, NOW),
+        "a sign-out must also end the replaced session at other gateways"
+    );
     assert_eq!(server.subject(&session, NOW), "web/token");
 }
 

@@ -36,8 +36,8 @@ use base64::{
 use form_urlencoded::{Serializer, byte_serialize};
 use jsonwebtoken::{AlgorithmFamily, DecodingKey, Validation, errors::ErrorKind, jwk::Jwk};
 use pacsvault_model::{
-    origin::USER_PREFIX,
-    policy::{Person, check_subject, is_safe_url},
+    origin::{ON_BEHALF_OF_BYTES_MAX, USER_PREFIX},
+    policy::{Application, Person, SCOPE_PREFIX, check_subject, is_safe_url},
     wire::v1::Oidc,
 };
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
@@ -64,6 +64,8 @@ const ID_TOKEN_TYPES: [&str; 3] = ["jwt", "application/jwt", "id_token+jwt"];
 const ACCESS_TOKEN_TYPES: [&str; 2] = ["at+jwt", "application/at+jwt"];
 /// Precedes the client ID in the name of a service account. No user's name may start with it.
 const SERVICE_ACCOUNT_PREFIX: &str = "client:";
+/// The time for which the cluster remembers a revoked token, at least.
+const REVOCATION_LIFETIME: Duration = Duration::from_secs(86_400);
 /// The tolerated clock skew between the provider and this process, in seconds.
 const LEEWAY_S: u64 = 10;
 
@@ -147,6 +149,11 @@ fn discover_endpoint(oidc: &Oidc, name: &str) -> Result<String, RequestError> {
         .ok_or_else(|| provider_unavailable(&url, format!("the discovery document has no {name}")))
 }
 
+fn with_query<'a>(url: &str, fields: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
+    let query = Serializer::new(String::new()).extend_pairs(fields).finish();
+    format!("{url}{}{query}", if url.contains('?') { '&' } else { '?' })
+}
+
 /// The tokens that the identity provider issues for a sign-in.
 #[derive(Serialize, Deserialize)]
 pub struct Tokens {
@@ -200,6 +207,27 @@ impl Tokens {
             ..refreshed
         })
     }
+
+    /// Revokes the refresh token if the provider supports that (RFC 7009). Returns the URL at which a
+    /// browser ends the session at the provider, if there is one (`SPEC: OpenID Connect RP-Initiated
+    /// Logout §2`).
+    ///
+    /// The browser keeps that URL in its history, so it contains the ID token only if the cluster rejects
+    /// the token for the rest of its life. Without it, the provider asks for a confirmation.
+    pub fn sign_out(&self, oidc: &Oidc, is_revoked: bool) -> Option<String> {
+        if let Some(token) = &self.refresh_token
+            && let Ok(url) = discover_endpoint(oidc, "revocation_endpoint")
+        {
+            // A successful response has no body.
+            let _ = request_json(oidc, &url, &[("token", token)]);
+        }
+        let url = discover_endpoint(oidc, "end_session_endpoint").ok()?;
+        let mut fields = vec![("client_id", &*oidc.client_id)];
+        if is_revoked && self.remaining_lifetime() < REVOCATION_LIFETIME {
+            fields.push(("id_token_hint", &self.id_token));
+        }
+        is_safe_url(&url).then(|| with_query(&url, fields))
+    }
 }
 
 /// The state of one authorization code flow, from the redirect to the provider until the browser
@@ -209,6 +237,8 @@ pub struct Login {
     pub redirect_uri: String,
     /// The PKCE code verifier. The `state` and `nonce` parameters are also derived from it.
     pub secret: String,
+    /// Whether the user must authenticate even if the browser has a session at the provider.
+    pub requires_prompt: bool,
 }
 
 impl Login {
@@ -220,6 +250,7 @@ impl Login {
         Self {
             redirect_uri,
             secret: URL_SAFE_NO_PAD.encode(secret),
+            requires_prompt: false,
         }
     }
 
@@ -257,14 +288,8 @@ impl Login {
         let acr_values = oidc.mfa_acr_values.join(" ");
         let mut extra_params = vec![("max_age", "0"), ("acr_values", &acr_values)];
         extra_params.retain(|(_, value)| requires_mfa && !value.is_empty());
-        let query = Serializer::new(String::new())
-            .extend_pairs(fields)
-            .extend_pairs(extra_params)
-            .finish();
-        Ok(format!(
-            "{url}{}{query}",
-            if url.contains('?') { '&' } else { '?' }
-        ))
+        extra_params.extend(self.requires_prompt.then_some(("prompt", "login")));
+        Ok(with_query(&url, fields.into_iter().chain(extra_params)))
     }
 
     /// Exchanges the authorization code in the redirect's `query` for tokens.
@@ -523,12 +548,16 @@ fn entra_v1_issuer(issuer: &str) -> Option<String> {
     ))
 }
 
+fn client_id(claims: &Value) -> Option<&str> {
+    ["client_id", "azp", "appid"]
+        .into_iter()
+        .find_map(|name| claims[name].as_str())
+}
+
 /// Returns the client ID if an access token was issued to an application without a user. Keycloak
 /// is not covered, because its service accounts are users.
 fn service_account(claims: &Value) -> Option<&str> {
-    let client = ["client_id", "azp", "appid"]
-        .into_iter()
-        .find_map(|name| claims[name].as_str())?;
+    let client = client_id(claims)?;
     (claims["sub"] == client || claims["sub"] == claims["oid"]).then_some(client)
 }
 
@@ -575,19 +604,11 @@ fn person_from_claims(
         None => format!("{USER_PREFIX}{}", user_name(oidc, claims)?),
     };
     check_subject("name", &subject, &["user"]).map_err(unauthenticated)?;
-    let claim_values = |claim: &str| {
-        claims[claim]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .chain([&claims[claim]])
-            .filter_map(Value::as_str)
-    };
-    let groups = claim_values(oidc.groups_claim.as_deref().unwrap_or("groups"))
+    let groups = claim_values(claims, oidc.groups_claim.as_deref().unwrap_or("groups"))
         .map(|name| format!("group/{name}"))
         .collect();
     let used_mfa = match &oidc.mfa_acr_values[..] {
-        [] => claim_values("amr").any(|method| method == "mfa"),
+        [] => claim_values(claims, "amr").any(|method| method == "mfa"),
         accepted_values => accepted_values.iter().any(|acr| claims["acr"] == *acr),
     };
     let age_s = claims["auth_time"]
@@ -599,5 +620,35 @@ fn person_from_claims(
         subject,
         groups,
         has_recent_mfa: kind == TokenKind::Id && used_mfa && is_recent,
+        application: (kind == TokenKind::Access).then(|| application(claims)),
     })
+}
+
+/// Describes the holder of an access token, which can read unless its scopes allow more.
+fn application(claims: &Value) -> Application {
+    // Microsoft Entra ID lists the scopes of a service account in `roles`. For a user, that claim does
+    // not depend on the client.
+    let names = ["scope", "scp"].into_iter();
+    let values = names
+        .chain(service_account(claims).map(|_| "roles"))
+        .flat_map(|name| claim_values(claims, name));
+    let scoped_roles = values
+        .flat_map(str::split_whitespace)
+        .filter_map(|scope| scope.strip_prefix(SCOPE_PREFIX));
+    let client_id = client_id(claims).unwrap_or("unknown");
+    Application {
+        client_id: client_id[..client_id.floor_char_boundary(ON_BEHALF_OF_BYTES_MAX)].to_owned(),
+        roles: ["reader", "emergency"]
+            .into_iter()
+            .chain(scoped_roles)
+            .map(str::to_owned)
+            .collect(),
+    }
+}
+
+/// Returns the values of a claim that is a string or a list of strings.
+fn claim_values<'a>(claims: &'a Value, name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+    let claim = &claims[name];
+    let items = claim.as_array().into_iter().flatten();
+    items.chain([claim]).filter_map(Value::as_str)
 }

@@ -173,6 +173,34 @@ fn only_tokens_for_pacsvault_are_accepted() {
 }
 
 #[test]
+fn scopes_of_each_provider_extend_an_access_token() {
+    for (claims, expected) in [
+        (
+            json!({"scope": "openid curator pacsvault.writer"}),
+            "writer",
+        ),
+        (
+            json!({"scp": ["pacsvault.writer", "pacsvault.curator"]}),
+            "writer curator",
+        ),
+        (
+            json!({"sub": "app", "roles": ["pacsvault.writer"], "azp": "app"}),
+            "writer",
+        ),
+        (
+            json!({"sub": "alice", "roles": ["pacsvault.writer"], "azp": "app"}),
+            "",
+        ),
+    ] {
+        assert_eq!(
+            application(&claims).roles[2..].join(" "),
+            expected,
+            "{claims}"
+        );
+    }
+}
+
+#[test]
 fn concurrent_requests_wait_for_the_first_key_fetch() {
     let provider = Provider::new();
     let verifier = Verifier::default();

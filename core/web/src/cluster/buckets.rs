@@ -62,7 +62,7 @@ async fn access_keys(
     backend: &Backend,
     tenant: &Tenant,
 ) -> Result<Option<Vec<Value>>, RequestError> {
-    let grants = backend.check_access(false).await?.grants;
+    let grants = backend.check_access(false, None).await?.grants;
     if !grants_allow(&grants, Permission::VIEW_ACCESS_KEYS, GrantScope::Cluster) {
         return Ok(None);
     }

@@ -89,7 +89,7 @@ async fn require_role(
     request: Request,
     next: Next,
 ) -> Response {
-    match backend.check_access(true).await {
+    match backend.check_access(true, None).await {
         Ok(_) => next.run(request).await,
         Err(error) => json_response(Err(error)),
     }

@@ -15,11 +15,13 @@
 
 use pacsvault_model::{
     catalog::{Error, Rejection, View},
+    codes::ErrorCode,
     ids::{ObjectKey, ObjectScope, Tenant, WallMillis},
     wire::{decode_framed, encode_framed, parse_text, v1},
 };
 
 use crate::{
+    alarms,
     audit::AuditEvent,
     context::CommandError,
     tables::{Table, read_message, scan_prefix},
@@ -120,6 +122,8 @@ impl Counter {
         rate.suspended = count >= remaining;
         txn.overlay.put(self.row(), encode_framed(&rate));
         if rate.suspended {
+            let event = format!("reached the limit of {limit} deletions per hour");
+            alarms::raise(txn, ErrorCode::DeletionsSuspended, &self.tenant, event);
             txn.record(AuditEvent::new(
                 "suspend-deletions",
                 Some(ObjectScope::for_tenant(&self.tenant)),
@@ -244,7 +248,15 @@ pub(crate) fn count_deletions(
     Ok(())
 }
 
-pub(crate) fn resume(txn: &mut Txn<'_, '_>, tenant: &Tenant) -> Result<(), Error> {
+/// Ends the suspensions in `tenant`, and acknowledges the alarms that others have caused.
+pub(crate) fn resume(txn: &mut Txn<'_, '_>, tenant: &Tenant) -> Result<(), CommandError> {
+    for alarm in alarms::list(txn.overlay, ErrorCode::DeletionsSuspended)? {
+        if alarm.tenant == tenant.as_str()
+            && !alarms::is_same_subject(txn.context.origin, &alarm.subject)
+        {
+            alarms::acknowledge(txn, &alarm)?;
+        }
+    }
     // Reset only the suspended counters. Otherwise, repeated resumes could keep a mass deletion
     // below the limit.
     for counter in suspended_counters(txn.overlay, Table::DeletionRate.tenant_key(tenant, &[]))? {

@@ -23,9 +23,7 @@ use pacsvault_model::{
         WriteId,
     },
     layout::Layout,
-    origin::Origin,
     pack::{PackCommand, PackManifest},
-    policy::{Policy, access_keys::access_key_subject},
     shard::ShardId,
     wire::{
         Entry, copy_bytes,
@@ -34,8 +32,8 @@ use pacsvault_model::{
 };
 
 use crate::{
-    access, keys, machine::Executed, objects, open_packs::MEMBER_VERSION, overlay::Overlay,
-    patients, pending_packs::pending_pack, review, shares,
+    keys, machine::Executed, objects, open_packs::MEMBER_VERSION, overlay::Overlay, patients,
+    pending_packs::pending_pack, review,
 };
 
 /// The most commands in one item, all of which are replayed in one log entry.
@@ -57,14 +55,10 @@ pub(super) struct Listing {
     open: BTreeMap<String, v1::ReviewItem>,
     /// The keys and content IDs of the later writes that have too few shards. A later pack may contain them.
     unreadable: BTreeSet<(ObjectKey, Digest)>,
-    /// The policy before the current entry.
-    policy: Arc<Policy>,
     /// The pending packs that the current entry tries to activate.
     activations: BTreeMap<WriteId, (CommitRecord, PackManifest)>,
     /// The IDs of the items that contain each listed change.
     listed: BTreeMap<ChangeKey, Vec<u64>>,
-    /// The subjects that are blocked in the later history, and whether each has an item.
-    blocks: BTreeMap<String, bool>,
 }
 
 /// The time, scope and actor of a change. Unlike the ID of its item, they are the same in every rewind.
@@ -82,10 +76,8 @@ impl Listing {
             rewound_to,
             open: BTreeMap::new(),
             unreadable: BTreeSet::new(),
-            policy: Policy::fallback().into(),
             activations: BTreeMap::new(),
             listed: BTreeMap::new(),
-            blocks: BTreeMap::new(),
         }
     }
 
@@ -93,49 +85,13 @@ impl Listing {
         self.unreadable.len() as u64
     }
 
-    /// Continues from a state with this `policy`, which an earlier rewind may have produced.
-    pub fn begin_segment(&mut self, policy: &Policy) {
+    /// Continues from another state of the later history.
+    pub fn begin_segment(&mut self) {
         self.open.clear();
-        for subject in &policy.message().blocked {
-            self.blocks.entry(subject.clone()).or_default();
-        }
-    }
-
-    /// Lists the blocks that no command has made, such as those of an earlier rewind. The operator has
-    /// already decided which nodes are trusted.
-    pub fn add_unlisted_blocks(
-        &self,
-        overlay: &mut Overlay<'_>,
-        origin: &Origin,
-        now: WallMillis,
-    ) -> Result<(), Error> {
-        let policy = access::policy(overlay)?;
-        for (subject, is_listed) in &self.blocks {
-            if *is_listed || policy.is_blocked(subject) || subject.starts_with("node/") {
-                continue;
-            }
-            let mut item = v1::ReviewItem {
-                kind: ReviewKind::Block.into(),
-                origin: Some(origin.into()),
-                actor: "unknown".to_owned(),
-                time_millis: now.0,
-                detail: subject.clone(),
-                ..v1::ReviewItem::default()
-            };
-            review::insert(overlay, &mut item)?;
-            review::add_command(overlay, &mut item, None, 0);
-        }
-        Ok(())
     }
 
     /// Saves the parts of the later state that `entry` is about to replace.
-    pub fn begin_entry(
-        &mut self,
-        later: &dyn View,
-        policy: Arc<Policy>,
-        entry: &Entry,
-    ) -> Result<(), Error> {
-        self.policy = policy;
+    pub fn begin_entry(&mut self, later: &dyn View, entry: &Entry) -> Result<(), Error> {
         self.activations.clear();
         for command in entry.proposals.iter().flat_map(|proposal| proposal.iter()) {
             if let Command::Pack(pack) = command
@@ -347,14 +303,6 @@ impl Listing {
     ) -> Result<(), Error> {
         let mut command = command.clone();
         let item = match &mut command {
-            GovernanceCommand::SetPolicy(policy) => {
-                return self.add_blocks(overlay, executed, policy);
-            }
-            GovernanceCommand::RevokeShare(study, id)
-                if overlay.get(&shares::share_key(study, id))?.is_some() =>
-            {
-                describe(ReviewKind::Block, study, format!("share {id}"))
-            }
             GovernanceCommand::Hold(scope, name, _) => {
                 describe(ReviewKind::Hold, scope, format!("place {name}"))
             }
@@ -423,37 +371,6 @@ impl Listing {
             _ => return Ok(()),
         };
         self.list(overlay, executed, item, Some(command.into()))
-    }
-
-    /// Lists each newly blocked subject and each deleted access key.
-    fn add_blocks(
-        &mut self,
-        overlay: &mut Overlay<'_>,
-        executed: &Executed,
-        new: &Policy,
-    ) -> Result<(), Error> {
-        let old = std::mem::replace(&mut self.policy, new.clone().into());
-        let rewound = access::policy(overlay)?;
-        let revoked_keys =
-            rewound.message().access_keys.iter().filter(|key| {
-                old.access_key(&key.id).is_some() && new.access_key(&key.id).is_none()
-            });
-        let subjects = new
-            .message()
-            .blocked
-            .iter()
-            .cloned()
-            .chain(revoked_keys.map(access_key_subject));
-        for subject in BTreeSet::from_iter(subjects.filter(|subject| !old.is_blocked(subject))) {
-            self.blocks.insert(subject.clone(), true);
-            let item = v1::ReviewItem {
-                kind: ReviewKind::Block.into(),
-                detail: subject,
-                ..v1::ReviewItem::default()
-            };
-            self.list(overlay, executed, item, None)?;
-        }
-        Ok(())
     }
 
     /// Adds `command` to a new item. Consecutive writes of one sender to one scope share an item.

@@ -1,16 +1,17 @@
 //! Carries over into a rewound catalog what must not be lost with the later history: the audit records,
-//! the commands for the review list, and the versions that other hosts have seen.
+//! the commands for the review list, the withdrawals of access, and the versions that other hosts have seen.
 //!
 //! The later entries are applied to a scratch copy, which shows which of their commands succeeded. This
 //! happens offline on one node, and the others receive the result as a snapshot.
 //!
 //! # Invariants
 //!
-//! - The later history is not trusted. None of its commands takes effect without a review.
+//! - The later history is not trusted. Without a review, its commands can only withdraw access.
 //! - A later audit record keeps its number and its bytes, so that signed checkpoints stay valid. The
 //!   exception is a record that follows a forged audit log, which is renumbered.
 
 mod listing;
+mod withdrawals;
 
 use std::{collections::BTreeSet, ops::Range};
 
@@ -21,10 +22,10 @@ use pacsvault_model::{
     wire::{Entry, encode_framed, required, v1},
 };
 
-use self::listing::Listing;
 pub use self::listing::RecentShards;
+use self::{listing::Listing, withdrawals::Withdrawals};
 use crate::{
-    access,
+    access::{self, Access},
     audit::{self, AuditEvent, Reader},
     audit_segments::parse_line,
     config,
@@ -74,6 +75,7 @@ pub struct Rewind {
     rewound: Machine,
     later: Machine,
     listing: Listing,
+    withdrawals: Withdrawals,
     seen: SeenVersions,
     first_undone_record: u64,
     /// The studies with an undone erasure or correction. Restores look for those in the audit log.
@@ -90,6 +92,7 @@ impl Rewind {
                 required("layout", machine.layout())?,
                 machine.time(),
             ),
+            withdrawals: Withdrawals::default(),
             seen: SeenVersions::default(),
             first_undone_record: machine.audit.size(),
             retracted: BTreeSet::new(),
@@ -105,7 +108,8 @@ impl Rewind {
     ) -> Result<(), Error> {
         self.later = Machine::load(later)?;
         self.note_versions();
-        self.listing.begin_segment(&self.later.policy());
+        self.listing.begin_segment();
+        self.withdrawals.begin_segment(&self.later.policy());
         let gap = self.rewound.audit.size()..self.later.audit.size();
         if !gap.is_empty()
             && audit::tree(later, gap.start)?.root() == audit::tree(rewound, gap.start)?.root()
@@ -126,11 +130,17 @@ impl Rewind {
     ) -> Result<(), Error> {
         let first_record = self.later.audit.size();
         self.later.trace = Some(Vec::new());
-        self.listing
-            .begin_entry(later, self.later.policy(), entry)?;
+        self.listing.begin_entry(later, entry)?;
+        let (policy, config) = (self.later.policy(), self.later.config());
         self.later.apply(later, index, term, entry)?;
         self.note_versions();
-        for mut executed in self.later.trace.take().unwrap_or_default() {
+        let trace = self.later.trace.take().unwrap_or_default();
+        self.withdrawals.observe(
+            &trace,
+            [&policy, &self.later.policy()],
+            [&config, &self.later.config()],
+        );
+        for mut executed in trace {
             if matches!(executed.origin.principal, Principal::Node(_))
                 && let Some(id) = executed.actor.strip_prefix(JOB_PREFIX)
                 && let Some(job) = jobs::get(later, id)?
@@ -194,8 +204,8 @@ impl Rewind {
             later,
             end.survivors,
         )?;
-        self.listing
-            .add_unlisted_blocks(overlay, end.origin, end.now)?;
+        self.withdrawals.apply(txn, later, &end.survivors.blocked)?;
+        machine.access = Access::load(overlay)?;
         carry_over_open_packs(machine, overlay, later)?;
         machine.apply(
             overlay,

@@ -30,6 +30,7 @@ use crate::catalog_support::{
 fn origin_from(client_address: &str) -> Origin {
     Origin {
         source: Source {
+            application: "".into(),
             connection: Endpoint::new("10.0.0.1".parse().unwrap(), Some(b"certificate")),
             client: Endpoint::from_address(client_address.parse().unwrap()),
             relays: vec!["b1".parse().unwrap()],

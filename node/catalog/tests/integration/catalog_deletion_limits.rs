@@ -1,8 +1,10 @@
 //! Tests that the deletion limits in buckets affect only the sender that reaches them.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use pacsvault_catalog::alarms;
 use pacsvault_model::{
     catalog::{Command, Outcome, Rejection, buckets::Put, command::GovernanceCommand},
+    codes::ErrorCode,
     origin::Origin,
     policy::Policy,
     wire::{
@@ -81,6 +83,18 @@ fn hourly_limit_suspends_only_the_offender() {
             &mut replica,
             GovernanceCommand::ResumeDeletions(bucket().tenant).into(),
         );
+    }
+}
+
+#[test]
+fn offender_cannot_end_its_alarm_by_resuming() {
+    for (offender, remaining) in [("gateway/main", 1), ("s3/offender", 0)] {
+        let mut replica = replica_with_hourly_limit(5);
+        accepted_overwrites(&mut replica, offender);
+        let resume = GovernanceCommand::ResumeDeletions(bucket().tenant);
+        expect_success(&mut replica, resume.into());
+        let alarms = alarms::list(&replica.state, ErrorCode::DeletionsSuspended).unwrap();
+        assert_eq!(alarms.len(), remaining, "{offender}");
     }
 }
 

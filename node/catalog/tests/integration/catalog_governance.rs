@@ -1168,7 +1168,7 @@ fn audit_log_of_study_lifecycle_survives_erasure() {
     // Replicas of different builds must write the same bytes for these commands.
     assert_eq!(
         replica.machine.digest().to_string(),
-        "9901f4e67c2633ba4a7edf957f5568042d345049f00051dfeeece94ee7552db0"
+        "c19cbdea50224fc3e4fec7049eebbf8d14a2af79635105b92e6625f70719e1bc"
     );
 }
 

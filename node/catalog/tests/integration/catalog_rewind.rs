@@ -5,6 +5,7 @@ use bytes::Bytes;
 use pacsvault_catalog::{
     Overlay, Survivors, approval, audit, erasure, jobs, objects, review,
     rewind::{self, RecentShards, Restart, Rewind},
+    sessions, shares,
 };
 use pacsvault_model::{
     catalog::{
@@ -15,6 +16,7 @@ use pacsvault_model::{
         recovery::RecoveryStep,
         removal::{Removal, RemovalMode},
     },
+    config::{ConfigChange, Right},
     ids::{
         Digest, LogIndex, NodeId, ObjectScope, ShardIndex, StripeIndex, Term, WallMillis, WriteId,
     },
@@ -28,6 +30,7 @@ use pacsvault_model::{
     },
 };
 
+use crate::catalog_shares::{create_share, revoke};
 use crate::catalog_support::{
     NODES, Replica, START,
     buckets::{bucket_command, expect_success, is_purged, put},
@@ -39,7 +42,7 @@ use crate::catalog_support::{
 /// and none of any other write. Returns the rewound and the abandoned catalog.
 pub fn rewind_to(point: Replica, entries: &[Entry], found: &[WriteId]) -> (Replica, Replica) {
     let checkpoint = copy_of(&point);
-    rewind_over(point, vec![(checkpoint, entries)], found)
+    rewind_over(point, vec![(checkpoint, entries)], found, &[])
 }
 
 fn copy_of(replica: &Replica) -> Replica {
@@ -54,6 +57,7 @@ fn rewind_over(
     mut point: Replica,
     segments: Vec<(Replica, &[Entry])>,
     found: &[WriteId],
+    distrusted: &[&str],
 ) -> (Replica, Replica) {
     let mut shards = RecentShards::default();
     for &write_id in found {
@@ -99,6 +103,7 @@ fn rewind_over(
         &mut rewound,
         &Overlay::new(&abandoned.state),
         point.index,
+        distrusted,
     );
     let batch = rewound.into_batch();
     point.write(batch);
@@ -106,7 +111,13 @@ fn rewind_over(
     (point, abandoned)
 }
 
-fn finish(rewind: Rewind, rewound: &mut Overlay<'_>, later: &Overlay<'_>, index: u64) {
+fn finish(
+    rewind: Rewind,
+    rewound: &mut Overlay<'_>,
+    later: &Overlay<'_>,
+    index: u64,
+    distrusted: &[&str],
+) {
     let nodes = (0..NODES)
         .map(|node| (NodeId(u64::from(node) + 1), join(node)))
         .collect();
@@ -117,6 +128,7 @@ fn finish(rewind: Rewind, rewound: &mut Overlay<'_>, later: &Overlay<'_>, index:
         origin: &origin(),
         survivors: &Survivors {
             nodes,
+            blocked: distrusted.iter().map(ToString::to_string).collect(),
             ..Survivors::default()
         },
     };
@@ -237,7 +249,7 @@ fn members_of_a_pack_that_is_open_at_the_end_are_listed() {
 
     let recovery = [entry(START + 20, recovery)];
     let segments = vec![(archive(), &later[..]), (after_rewind, &recovery[..])];
-    let (rewound_again, _) = rewind_over(archive(), segments, &found);
+    let (rewound_again, _) = rewind_over(archive(), segments, &found, &[]);
     assert_eq!(listed(&rewound_again), writes);
 }
 
@@ -412,7 +424,7 @@ fn second_rewind_lists_each_change_once_and_marks_the_discarded_ones() {
         (archive(), &changes[..]),
         (first, &decisions[..]),
     ];
-    let (second, abandoned) = rewind_over(archive(), segments, &[write_id(1), write_id(2)]);
+    let (second, abandoned) = rewind_over(archive(), segments, &[write_id(1), write_id(2)], &[]);
     assert_eq!(listed(&abandoned), []);
     assert_eq!(
         column(&second, |item| item.opposed_by),
@@ -425,7 +437,7 @@ fn block_of_an_earlier_rewind_is_listed() {
     let mut first = archive();
     let block = set_policy(&first, |policy| policy.blocked.push("user/thief".into()));
     expect_success(&mut first, block);
-    let (mut second, _) = rewind_over(archive(), vec![(first, &[][..])], &[]);
+    let (mut second, _) = rewind_over(archive(), vec![(first, &[][..])], &[], &[]);
     assert_eq!(listed(&second), [(ReviewKind::Block, 1)]);
     expect_success(&mut second, replay(1));
     assert!(second.machine.policy().is_blocked("user/thief"));
@@ -465,21 +477,134 @@ fn replay_does_not_overwrite_a_newer_object() {
     );
 }
 
-#[test]
-fn only_the_blocks_of_a_later_policy_are_replayed() {
-    let point = archive();
-    let change = set_policy(&point, |policy| {
+/// Returns a catalog, and commands that withdraw each kind of access that it grants.
+fn archive_and_withdrawals() -> (Replica, Vec<Command>) {
+    let grant = |subject: &str, roles: &[&str], unattended| v1::Grant {
+        subject: subject.into(),
+        tenant: "main".into(),
+        roles: roles.iter().map(ToString::to_string).collect(),
+        unattended,
+    };
+    let key = |name: &str, secret: &str, roles: &[&str]| v1::AccessKey {
+        name: name.into(),
+        id: name.into(),
+        encrypted_secret: secret.repeat(40),
+        tenant: "main".into(),
+        grants: vec![v1::BucketGrant {
+            bucket: "*".into(),
+            roles: roles.iter().map(ToString::to_string).collect(),
+        }],
+    };
+    let configure = |base_version, set: &[(&str, &str)], unset: &[&str]| {
+        let setting = |(key, value): &(&str, &str)| v1::Setting {
+            key: (*key).into(),
+            value: (*value).into(),
+            manager: String::new(),
+        };
+        Command::from(GovernanceCommand::ChangeConfig(ConfigChange(
+            v1::ChangeConfig {
+                base_version,
+                set: set.iter().map(setting).collect(),
+                unset: unset.iter().map(ToString::to_string).collect(),
+            },
+        )))
+    };
+    let mut point = archive();
+    let grants = set_policy(&point, |policy| {
+        policy
+            .grants
+            .push(grant("user/moved", &["reader", "curator"], false));
+        policy.grants.push(grant("gateway/job", &["curator"], true));
+        let names = ["narrowed", "rotated", "deleted"];
+        policy.access_keys = names
+            .map(|name| key(name, "aa", &["reader", "writer"]))
+            .into();
+    });
+    let peers = [
+        ("peers.CT.allow", r#"["store","retrieve"]"#),
+        ("peers.CT.source_addresses", r#"["10.0.0.1"]"#),
+        ("peers.OLD.address", r#""10.0.0.2:104""#),
+    ];
+    for command in [grants, configure(0, &peers, &[]), create_share(1)] {
+        expect_success(&mut point, command);
+    }
+    let withdrawal = set_policy(&point, |policy| {
+        policy.grants.truncate(policy.grants.len() - 2);
+        policy
+            .grants
+            .push(grant("user/moved", &["reader", "auditor"], false));
+        policy
+            .grants
+            .push(grant("gateway/job", &["curator"], false));
+        policy.access_keys = vec![
+            key("narrowed", "aa", &["reader"]),
+            key("rotated", "bb", &["reader"]),
+        ];
         policy.blocked.push("user/thief".into());
         policy.max_staleness_s = Some(999);
     });
-    let (mut replica, abandoned) = undo(point, vec![change]);
-    assert!(
-        replica.machine.policy().message().version > abandoned.machine.policy().message().version
+    let commands = vec![
+        withdrawal,
+        configure(
+            1,
+            &[("peers.CT.allow", r#"["store","query"]"#)],
+            &["peers.OLD.address"],
+        ),
+        revoke(1),
+        GovernanceCommand::EndSession(Digest([1; 32])).into(),
+    ];
+    (point, commands)
+}
+
+#[test]
+fn withdrawn_access_stays_withdrawn() {
+    let (point, commands) = archive_and_withdrawals();
+    let (replica, abandoned) = undo(point, commands);
+    let policy = replica.machine.policy();
+    let message = policy.message();
+    assert!(message.version > abandoned.machine.policy().message().version);
+    assert_ne!(policy.max_staleness_s(), 999);
+    assert_eq!(message.blocked, ["s3/deleted", "s3/rotated", "user/thief"]);
+    let grants = |subject: &str| {
+        let own = message
+            .grants
+            .iter()
+            .filter(|grant| grant.subject == subject);
+        Vec::from_iter(own.map(|grant| (grant.roles.join(" "), grant.unattended)))
+    };
+    assert_eq!(grants("user/moved"), [("reader".into(), false)]);
+    assert_eq!(grants("gateway/job"), [("curator".into(), false)]);
+    assert_eq!(message.access_keys[0].grants[0].roles, ["reader"]);
+    let peers = &replica.machine.config().peers;
+    assert_eq!(
+        (peers.len(), &peers["CT"].allow[..]),
+        (1, &[Right::Store][..])
     );
-    assert!(!replica.machine.policy().is_blocked("user/thief"));
-    expect_success(&mut replica, replay(1));
-    assert!(replica.machine.policy().is_blocked("user/thief"));
-    assert_ne!(replica.machine.policy().max_staleness_s(), 999);
+    assert_eq!(
+        shares::count_active(&replica.state, WallMillis(START)).unwrap(),
+        0
+    );
+    assert!(sessions::has_ended(&replica.state, Digest([1; 32]), WallMillis(START + 10)).unwrap());
+    assert_eq!(listed(&replica), []);
+}
+
+#[test]
+fn withdrawals_of_a_distrusted_subject_are_undone() {
+    let (point, commands) = archive_and_withdrawals();
+    let (policy, config) = (point.machine.policy(), point.machine.config());
+    let entries = [entry(START + 1, commands)];
+    let segments = vec![(copy_of(&point), &entries[..])];
+    let (replica, _) = rewind_over(point, segments, &[], &["gateway/main"]);
+    assert_eq!(
+        replica.machine.policy().message().grants,
+        policy.message().grants
+    );
+    assert_eq!(replica.machine.policy().message().blocked, ["gateway/main"]);
+    assert_eq!(replica.machine.config().peers, config.peers);
+    assert_eq!(
+        column(&replica, |item| item.detail),
+        ["s3/deleted", "s3/rotated", "user/thief"]
+    );
 }
 
 #[test]
@@ -526,7 +651,13 @@ fn forged_snapshot_cannot_rewrite_the_audit_log() {
             &entry(START, vec![hold()]),
         )
         .unwrap();
-    finish(rewind, &mut rewound, &later, rewind::advance(50, u64::MAX));
+    finish(
+        rewind,
+        &mut rewound,
+        &later,
+        rewind::advance(50, u64::MAX),
+        &[],
+    );
     let batch = rewound.into_batch();
     point.write(batch);
     let lines = audit_lines(&point);

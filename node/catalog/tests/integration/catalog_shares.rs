@@ -29,14 +29,14 @@ fn share_request(number: usize, duration_ms: u64) -> v1::Share {
     }
 }
 
-fn create_share(number: usize) -> Command {
+pub fn create_share(number: usize) -> Command {
     GovernanceCommand::Share(Box::new(
         share_request(number, DAY_MILLIS).try_into().unwrap(),
     ))
     .into()
 }
 
-fn revoke(number: usize) -> Command {
+pub fn revoke(number: usize) -> Command {
     GovernanceCommand::RevokeShare(
         "main/1.2".parse().unwrap(),
         pacsvault_model::catalog::shares::id(digest(number)),

@@ -1,5 +1,6 @@
 //! Integration tests of `pacsvault-catalog`.
 
+mod catalog_alarms;
 mod catalog_audit;
 mod catalog_buckets;
 mod catalog_current_state;

@@ -17,6 +17,7 @@ use pacsvault_model::{
     limits::{RELOCATE_WINDOW_MILLIS, WRITE_WINDOW_MILLIS},
     merkle::root_from_path,
     shard::{ShardHeader, ShardId},
+    wire::v1,
 };
 use pacsvault_ports::{
     BoxFuture,
@@ -874,6 +875,17 @@ async fn full_volume_reclaims_only_young_shards() {
 }
 
 #[tokio::test]
+async fn duplicates_on_a_full_volume_raise_no_alert() {
+    let fixture = WindowFixture::start().await;
+    fixture.fill(START, 128).await;
+    fixture
+        .replica
+        .apply(START + WRITE_WINDOW_MILLIS + 1, Vec::new());
+    assert!(fixture.collect().await > 0);
+    assert!(!fixture.reports(ErrorCode::WindowShortened));
+}
+
+#[tokio::test]
 async fn purge_after_release_of_a_hold_raises_an_alert() {
     let fixture = WindowFixture::start().await;
     let study = || "main/1.2".parse().unwrap();
@@ -893,7 +905,16 @@ async fn purge_after_release_of_a_hold_raises_an_alert() {
         fixture.collect().await;
         assert_eq!(fixture.reports(ErrorCode::DestructionPending), is_reported);
     }
-    fixture.advance(Duration::from_secs(86_400));
+    fixture.advance(2 * DEFAULT_WINDOW);
+    assert_eq!(fixture.collect().await, 2);
+    assert!(fixture.reports(ErrorCode::DestructionPending));
+    let request = v1::AcknowledgeWarningRequest {
+        code: ErrorCode::DestructionPending.as_str().to_owned(),
+        subject: String::new(),
+    };
+    let request = Request::AcknowledgeWarning(request.into());
+    fixture.member.call(request).await.unwrap();
+    fixture.collect().await;
     assert!(!fixture.reports(ErrorCode::DestructionPending));
 }
 
@@ -912,7 +933,7 @@ async fn many_orphans_raise_an_alert_only_if_they_are_old() {
 }
 
 #[tokio::test]
-async fn moving_most_old_shards_away_raises_an_alert() {
+async fn moving_most_old_shards_away_is_reported_as_a_move() {
     let local = local_volume();
     let (replica, member, _) = member_with_relocated_shard(&local).await;
     let fixture = WindowFixture::new(replica.clone(), member, local.clone());
@@ -931,5 +952,6 @@ async fn moving_most_old_shards_away_raises_an_alert() {
         stored.await.unwrap();
     }
     assert_eq!(fixture.collect().await, 0);
-    assert!(fixture.reports(ErrorCode::DestructionPending));
+    assert!(fixture.reports(ErrorCode::DataMoved));
+    assert!(!fixture.reports(ErrorCode::DestructionPending));
 }

@@ -388,6 +388,14 @@ fn governance_commands() -> Vec<Sample> {
             "`change_config` (peers and gateway settings)",
             unset("peers.CT1.issuer"),
         ),
+        (
+            "`end_session`",
+            GovernanceCommand::EndSession(Digest::of(b"")),
+        ),
+        (
+            "`acknowledge`",
+            GovernanceCommand::Acknowledge(Default::default()),
+        ),
         ("`resume`", ResumeDeletions(instance().tenant)),
         ("`request` (to erase)", Request(vec![erase()])),
         ("`approve` (an erasure)", Approve(Digest::of(b""))),

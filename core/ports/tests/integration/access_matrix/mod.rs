@@ -78,6 +78,7 @@ impl Credential {
                     subject: subject.to_owned(),
                     groups: Vec::new(),
                     has_recent_mfa: true,
+                    application: None,
                 });
             }
             client => requester.client = client.map(str::to_owned),
