@@ -316,17 +316,22 @@ pub(crate) fn delete_prefix(overlay: &mut Overlay<'_>, prefix: Vec<u8>) -> Resul
     Ok(())
 }
 
-/// Deletes some of the rows of `table` whose keys begin with a day (u64) before `day`.
+/// Deletes some of the rows of `table` whose keys begin with a day (u64) before `day`. The row whose key has
+/// no fields contains the last deleted key, so that the next scan does not read the tombstones.
 pub(crate) fn delete_days_before(
     overlay: &mut Overlay<'_>,
     table: Table,
     day: u64,
 ) -> Result<(), Error> {
-    for (row, _) in overlay.scan(
-        &table.key(&[]),
-        &table.key(&[&day.to_be_bytes()]),
-        EXPIRED_ROWS_MAX,
-    )? {
+    let cursor = table.key(&[]);
+    let last = overlay.get(&cursor)?;
+    let to = table.key(&[&day.to_be_bytes()]);
+    let from = keys::after(last.unwrap_or_else(|| cursor.clone())).min(to.clone());
+    let rows = overlay.scan(&from, &to, EXPIRED_ROWS_MAX)?;
+    if let Some((last, _)) = rows.last() {
+        overlay.put(cursor, last.clone());
+    }
+    for (row, _) in rows {
         overlay.delete(row);
     }
     Ok(())

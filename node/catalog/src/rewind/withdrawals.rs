@@ -182,7 +182,8 @@ impl Withdrawals {
             }
         }
         for table in [Table::EndedSession, Table::Alarm] {
-            for (key, value) in scan_prefix(later, table.key(&[]), usize::MAX).unwrap_or_default() {
+            let rows = scan_prefix(later, table.key(&[]), usize::MAX).unwrap_or_default();
+            for (key, value) in rows.into_iter().filter(|(key, _)| *key != table.key(&[])) {
                 txn.overlay.put(key, value);
             }
         }
