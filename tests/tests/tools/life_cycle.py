@@ -177,7 +177,8 @@ class LifeCycle:
 
     def placement(self):
         [record] = self.cli(f"object stat {first_key(self.merged)}")
-        return record["profile"], self.cluster.stripe_sites(self.merged)
+        # If the shards do not divide evenly among the sites, any site can receive the remainder.
+        return record["profile"], [(len(sites), set(sites)) for sites in self.cluster.stripe_sites(self.merged)]
 
     def rewrite(self, paths, **attributes):
         for path in paths:
