@@ -127,7 +127,8 @@ fn has_expired_in_trash(
     study: &ObjectScope,
     since: WallMillis,
 ) -> Result<bool, Error> {
-    let (mut is_purged, mut is_requested) = (false, false);
+    let mut is_purged = false;
+    let mut is_requested = false;
     visit_records(view, &study.to_string(), "", since, |record| {
         if record.action == "purge" && subject_kind(&record.principal) == "node" {
             is_purged = true;

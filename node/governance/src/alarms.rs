@@ -104,7 +104,8 @@ async fn acknowledge_destruction(
     context: &RequestContext<'_>,
     request: &v1::AcknowledgeWarningRequest,
 ) -> Result<(), Error> {
-    let (node, code) = (context.node, &request.code);
+    let node = context.node;
+    let code = &request.code;
     if !request.subject.is_empty() {
         return Err(InvalidField::new("subject", format!("cannot be used with {code}")).into());
     }

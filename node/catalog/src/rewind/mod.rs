@@ -131,7 +131,8 @@ impl Rewind {
         let first_record = self.later.audit.size();
         self.later.trace = Some(Vec::new());
         self.listing.begin_entry(later, entry)?;
-        let (policy, config) = (self.later.policy(), self.later.config());
+        let policy = self.later.policy();
+        let config = self.later.config();
         self.later.apply(later, index, term, entry)?;
         self.note_versions();
         let trace = self.later.trace.take().unwrap_or_default();

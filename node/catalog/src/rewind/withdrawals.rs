@@ -140,8 +140,10 @@ impl Withdrawals {
         later: &dyn View,
         distrusted: &[String],
     ) -> Result<(), CommandError> {
-        let (old_policy, old_config) = (access::policy(txn.overlay)?, config::load(txn.overlay)?);
-        let (mut policy, mut config) = (old_policy.clone(), old_config.clone());
+        let old_policy = access::policy(txn.overlay)?;
+        let old_config = config::load(txn.overlay)?;
+        let mut policy = old_policy.clone();
+        let mut config = old_config.clone();
         let is_trusted = |authors: &Vec<Author>| {
             !authors
                 .iter()
@@ -234,7 +236,8 @@ fn granted_roles(policy: &v1::Policy) -> BTreeSet<Withdrawal> {
     let mut all = BTreeSet::new();
     for grant in &policy.grants {
         for role in &grant.roles {
-            let (subject, tenant) = (grant.subject.clone(), grant.tenant.clone());
+            let subject = grant.subject.clone();
+            let tenant = grant.tenant.clone();
             if grant.unattended {
                 all.insert(Withdrawal::Unattended(
                     subject.clone(),

@@ -591,7 +591,8 @@ fn withdrawn_access_stays_withdrawn() {
 #[test]
 fn withdrawals_of_a_distrusted_subject_are_undone() {
     let (point, commands) = archive_and_withdrawals();
-    let (policy, config) = (point.machine.policy(), point.machine.config());
+    let policy = point.machine.policy();
+    let config = point.machine.config();
     let entries = [entry(START + 1, commands)];
     let segments = vec![(copy_of(&point), &entries[..])];
     let (replica, _) = rewind_over(point, segments, &[], &["gateway/main"]);

@@ -704,7 +704,7 @@ impl PartCopier<'_> {
         packs
     }
 
-    /// Returns the profile for a pack that contains `version`. The disks may have no room for what was in
+    /// Returns the profile for a pack that contains `version`. The disks may lack capacity for what was in
     /// object storage, so a disaster recovery writes that directly while the buckets are available.
     fn pack_profile(&self, version: &Version) -> Option<ProfileName> {
         let coordinator = self.client.coordinator();
