@@ -1,5 +1,8 @@
 //! Describes the operations that await two-person approval.
 
+use std::collections::BTreeSet;
+
+use pacsvault_authz::command::{Requirement, rule};
 use pacsvault_model::{
     catalog::{
         Command,
@@ -10,8 +13,18 @@ use pacsvault_model::{
         identity::{IdentityChange, IdentityCommand},
         removal::{Removal, RemovalMode},
     },
+    ids::ObjectScope,
     wire::v1,
 };
+
+/// Returns the studies to which `steps` apply.
+pub fn affected_studies<'a>(steps: impl IntoIterator<Item = &'a Command>) -> BTreeSet<ObjectScope> {
+    let study_of = |step| match rule(step).requirement {
+        Requirement::One(_, resource) => resource.scope().filter(|scope| scope.study().is_some()),
+        _ => None,
+    };
+    steps.into_iter().filter_map(study_of).collect()
+}
 
 /// Describes `command` for the approver. A policy change produces one line for each difference from
 /// `policy`.

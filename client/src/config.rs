@@ -18,6 +18,8 @@ use serde::Deserialize;
 
 /// The environment variable that names the configuration file.
 pub const ENV_CONFIG: &str = "PACSVAULT_CONFIG";
+/// The variable with which `pacsvault dev` passes its control socket to its gateway.
+pub const ENV_DEV_SOCKET: &str = "PACSVAULT_DEV_SOCKET";
 /// The file that is used if it exists in the working directory and [`ENV_CONFIG`] is not set.
 pub const LOCAL_FILE: &str = "pacsvault.toml";
 /// The file that is used if there is no [`LOCAL_FILE`], relative to the home directory.

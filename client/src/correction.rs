@@ -224,18 +224,7 @@ impl Corrections {
         patient.as_deref().map_or(Ok(()), check_patient_id)?;
         let mut studies = BTreeSet::new();
         let mut patient_rows = Vec::new();
-        let mut find = Find {
-            tenant: self.tenant.clone(),
-            level: FindLevel::Study,
-            filters: keys,
-            fuzzy: false,
-            order: None,
-            skip_rows: 0,
-            page_token: Vec::new(),
-            page_size: LIST_ROWS_MAX,
-            count: false,
-            freshness: Freshness::Linearizable,
-        };
+        let mut find = Find::new(&self.tenant, FindLevel::Study, keys, LIST_ROWS_MAX);
         loop {
             let page = self
                 .coordinator

@@ -6,9 +6,11 @@ use pacsvault_model::{
     catalog::{Command, approval, command::GovernanceCommand},
     ids::{Digest, Tenant},
     limits::COMMANDS_PER_ENTRY_MAX,
+    sign_in,
     wire::{InvalidField, parse_text, v1},
 };
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError, check_outcomes};
+use pacsvault_security::http_auth::generate_token;
 
 use crate::connection::call;
 
@@ -54,6 +56,18 @@ impl Governance {
         let month = month.unwrap_or_default().to_owned();
         let response = call(&self.coordinator, v1::GetUsageRequest { month }).await?;
         Ok(response.tenants)
+    }
+
+    /// Returns a one-time link that signs in to the web application at `origin` in the name of this client's
+    /// certificate.
+    ///
+    /// # Errors
+    /// Fails unless the certificate is an operator's and has a role.
+    pub async fn create_sign_in_link(&self, origin: &str) -> Result<String, RequestError> {
+        let secret = Digest::of(generate_token().as_bytes()).0;
+        self.execute(&[GovernanceCommand::CreateSignIn(Digest::of(&secret)).into()])
+            .await?;
+        Ok(sign_in::link(origin, secret))
     }
 
     /// Calls `on_status` with the retention status of every study or bucket that `request` selects,

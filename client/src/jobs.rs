@@ -114,10 +114,10 @@ pub async fn fetch(client: &Client, id: &str) -> Result<v1::Job, RequestError> {
         .ok_or_else(not_found)
 }
 
-/// Returns the completed and the total work, in instances for a transfer and otherwise in steps.
+/// Returns the completed and the total work, in instances for the transfer of one study and otherwise in steps.
 pub fn progress(job: &v1::Job) -> (u64, u64) {
     match &job.current {
-        Some(report) if report.total_instances > 0 => {
+        Some(report) if report.total_instances > 0 && job.done + job.remaining == 1 => {
             (report.done_instances.into(), report.total_instances.into())
         }
         _ => (job.done, job.done + job.remaining),

@@ -10,7 +10,7 @@ use pacsvault_model::{
     ids::{ObjectScope, StudyLabel, Tenant, Uid},
     limits::{COMMANDS_PER_ENTRY_MAX, LIST_ROWS_MAX},
 };
-use pacsvault_ports::peer::{Find, FindLevel, Freshness, RequestError, check_outcomes};
+use pacsvault_ports::peer::{Find, FindLevel, RequestError, check_outcomes};
 
 use crate::Client;
 
@@ -76,18 +76,12 @@ async fn count(
     pattern: &str,
 ) -> Result<BTreeMap<StudyLabel, u64>, RequestError> {
     let value = pattern.to_owned();
-    let mut query = Find {
-        tenant: tenant.clone(),
-        level: FindLevel::Study,
-        filters: vec![Attribute { tag, value }],
-        fuzzy: false,
-        order: None,
-        skip_rows: 0,
-        page_token: Vec::new(),
-        page_size: LIST_ROWS_MAX,
-        count: false,
-        freshness: Freshness::Linearizable,
-    };
+    let mut query = Find::new(
+        tenant,
+        FindLevel::Study,
+        vec![Attribute { tag, value }],
+        LIST_ROWS_MAX,
+    );
     let mut counts = BTreeMap::<StudyLabel, u64>::new();
     loop {
         // `Client::search` would fall back to a stale index while there is no leader.

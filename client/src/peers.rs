@@ -91,7 +91,7 @@ pub fn add(
     if draft.base.peers.contains_key(name) {
         return Err(InvalidField::new(
             name,
-            "the peer exists; change it with `pacsvault gateway peer set`",
+            "the peer exists; change its settings instead",
         ));
     }
     set_values(draft, name, values)

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use pacsvault_dicom::{Attribute, tags};
 use pacsvault_model::{
     catalog::shares,
-    ids::{Digest, Uid},
+    ids::{Digest, ObjectScope, Tenant, Uid},
     wire::{copy_bytes, v1},
 };
 use pacsvault_ports::peer::{ListScope, RequestError};
@@ -93,4 +93,38 @@ pub async fn create(
         link: format!("{base_url}/share#{link_secret}"),
         code: code.map(|groups| groups.join(" ")),
     })
+}
+
+pub fn is_active(share: &v1::ShareSummary) -> bool {
+    !["expired", "revoked"].contains(&share.state.as_str())
+}
+
+/// Returns all share links of `study`, or of the tenant if no study is given.
+///
+/// # Errors
+/// Requires the `curator` or `auditor` role.
+pub async fn list_shares(
+    client: &Client,
+    tenant: &Tenant,
+    study: Option<Uid>,
+) -> Result<Vec<v1::ShareSummary>, RequestError> {
+    let scope = study
+        .map_or_else(
+            || ObjectScope::for_tenant(tenant),
+            |study| ObjectScope::for_study(tenant, study),
+        )
+        .to_string();
+    let mut request = v1::ListSharesRequest {
+        scope,
+        ..v1::ListSharesRequest::default()
+    };
+    let mut shares = Vec::new();
+    loop {
+        let page = client.call(request.clone()).await?;
+        shares.extend(page.shares);
+        request.page_token = page.next_page_token;
+        if request.page_token.is_empty() {
+            return Ok(shares);
+        }
+    }
 }

@@ -21,7 +21,7 @@ use futures::{
     stream::{self, BoxStream},
 };
 use pacsvault_api::{
-    RetrieveRequest, StoreHeader, StoreRequest, StoreResponse,
+    RetrieveRequest, StoreHeader, StoreRequest, StoreResponse, StoreTrailer,
     dicom_service_client::DicomServiceClient, retrieve_response, store_request,
 };
 use pacsvault_coordinator::{
@@ -349,10 +349,6 @@ pub async fn store_on_node(
         tenant: tenant.to_string(),
         skip_receipt: false,
         size_bytes: options.size_bytes,
-        digest: options
-            .digest
-            .map(|digest| Bytes::copy_from_slice(&digest.0))
-            .unwrap_or_default(),
         profile: options
             .profile
             .as_ref()
@@ -364,7 +360,26 @@ pub async fn store_on_node(
     let host = connection.preferred_node().await?;
     let (channel, origin) = connection.peer.channel_for_lane(&host, Lane::Uploads)?;
     let send = |content: BoxStream<'static, Bytes>| {
-        let parts = stream::iter([header]).chain(content.map(store_request::Part::Data));
+        let trailer = StoreTrailer {
+            size_bytes: 0,
+            digest: options
+                .digest
+                .map(|digest| Bytes::copy_from_slice(&digest.0))
+                .unwrap_or_default(),
+        };
+        // `content` ends only if the whole source has been read.
+        let rest = content
+            .map(Some)
+            .chain(stream::iter([None]))
+            .scan(trailer, |trailer, chunk| {
+                trailer.size_bytes += chunk.as_ref().map_or(0, |chunk| chunk.len() as u64);
+                let part = chunk.map_or_else(
+                    || store_request::Part::Trailer(trailer.clone()),
+                    store_request::Part::Data,
+                );
+                std::future::ready(Some(part))
+            });
+        let parts = stream::iter([header]).chain(rest);
         let requests = parts.map(|part| StoreRequest { part: Some(part) });
         store_call(DicomServiceClient::with_origin(channel, origin), requests).boxed()
     };

@@ -234,6 +234,18 @@ tests:
           - {labels: 'ALERTS{alertname="PacsvaultHealthCritical",alertstate="firing",severity="critical",job="v",check="client-requests",runbook="rejected-requests"}', value: 1}
           - {labels: 'ALERTS{alertname="PacsvaultHealthCritical",alertstate="firing",severity="critical",job="v",check="capacity",runbook="low-disk-space"}', value: 1}
 
+  - name: a failing modality raises an alert in a healthy cluster
+    interval: 1m
+    input_series:
+      - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x60}
+      - {series: 'pacsvault_health_status{job="v",node="a1"}', values: 0x60}
+      - {series: 'pacsvault_health_work_item{job="v",node="a1",code="PV-PEER-FAILING"}', values: 1x60}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 11m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="PacsvaultWorkItem",alertstate="firing",severity="warning",job="v",code="PV-PEER-FAILING"}', value: 1}
+
   - name: a warning survives a leader change and links to the runbook of its check
     interval: 1m
     input_series:

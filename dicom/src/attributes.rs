@@ -240,7 +240,7 @@ pub const INDEXED: [IndexedAttribute; 38] = [
 
 /// Attributes that are computed for query responses and are not stored in any instance (`SPEC:
 /// PS3.4 §C.3.4`).
-pub const COMPUTED: [IndexedAttribute; 8] = [
+pub const COMPUTED: [IndexedAttribute; 9] = [
     row(
         tags::MODALITIES_IN_STUDY,
         "ModalitiesInStudy",
@@ -279,6 +279,7 @@ pub const COMPUTED: [IndexedAttribute; 8] = [
     ),
     row(tags::STUDY_LABELS, "Label", Vr::Lo, Level::Study),
     row(tags::OPEN_CONFLICTS, "OpenConflicts", Vr::Lo, Level::Study),
+    row(tags::ARRIVAL, "Arrival", Vr::Lo, Level::Study),
 ];
 
 /// Returns the standard keys of C-FIND and QIDO-RS. The other searchable attributes are private, or

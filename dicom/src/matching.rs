@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! - Person names are compared after [`fold_name`] has normalized them. All other text is
-//!   case-sensitive.
+//!   case-sensitive, except for a study description in a fuzzy search.
 //! - The time to match a pattern is at most proportional to its length times the length of the
 //!   value, regardless of the number of wildcards.
 
@@ -15,6 +15,7 @@ use unicode_normalization::UnicodeNormalization;
 use crate::{
     attributes::{IndexedAttribute, Vr},
     date_time::{RangeKey, parse_date, parse_date_key, parse_time, parse_time_key},
+    tags,
 };
 
 /// The maximum number of values in one key. It allows for long, machine-generated lists of UIDs.
@@ -85,8 +86,8 @@ impl AttributeMatcher {
         })
     }
 
-    /// Like [`Self::parse`], but a person name also matches by its words, in any order and by
-    /// prefix. For example, "joh smi" matches Smith^John.
+    /// Like [`Self::parse`], but a person name or a study description also matches by its words, in
+    /// any order and by prefix. For example, "joh smi" matches Smith^John.
     ///
     /// # Errors
     ///
@@ -94,6 +95,11 @@ impl AttributeMatcher {
     pub fn parse_fuzzy(attribute: &IndexedAttribute, value: &str) -> Result<Self, InvalidQueryKey> {
         let groups = match Self::parse(attribute, value)? {
             Self::PersonName(groups) => groups,
+            Self::Patterns(patterns)
+                if attribute.tag == tags::STUDY_DESCRIPTION && patterns.len() == 1 =>
+            {
+                vec![fold_name(&patterns[0])]
+            }
             other => return Ok(other),
         };
         let words: Vec<String> = groups

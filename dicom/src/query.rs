@@ -20,7 +20,7 @@ use chrono::{NaiveDate, NaiveTime, TimeDelta};
 use crate::patient::attribute_value;
 use crate::{
     attribute::Attribute,
-    attributes::{IndexedAttribute, Level, Vr, keyword, lookup_searchable},
+    attributes::{IndexedAttribute, Level, keyword, lookup_searchable},
     date_time::{self, ALL_TIMES, RangeForm},
     matching::{AttributeMatcher, InvalidQueryKey, REVERSED_RANGE, is_universal},
     request_attributes, tags,
@@ -225,9 +225,10 @@ pub fn parse_conditions(
     }
     let mut item_matchers = Vec::new();
     for (attribute, value) in keys {
-        let matcher = match attribute.vr {
-            Vr::Pn if is_fuzzy => AttributeMatcher::parse_fuzzy(attribute, value)?,
-            _ => AttributeMatcher::parse(attribute, value)?,
+        let matcher = if is_fuzzy {
+            AttributeMatcher::parse_fuzzy(attribute, value)?
+        } else {
+            AttributeMatcher::parse(attribute, value)?
         };
         match matcher {
             AttributeMatcher::Any => {}

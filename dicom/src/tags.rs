@@ -268,6 +268,8 @@ pub const SEQUENCE_DELIMITER: u32 = 0xfffe_e0dd;
 pub const STUDY_LABELS: u32 = 0x7071_1001;
 /// The private attribute in which searches return the kinds of the open conflicts of a study.
 pub const OPEN_CONFLICTS: u32 = 0x7071_1002;
+/// The private attribute in which searches return when the first instance of a study arrived (RFC 3339).
+pub const ARRIVAL: u32 = 0x7071_1003;
 /// The Private Creator element that reserves the block of [`STUDY_LABELS`].
 pub const STUDY_LABELS_CREATOR: u32 = 0x7071_0010;
 /// The lowest tag of the group that contains the pixel data.

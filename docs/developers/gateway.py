@@ -64,9 +64,10 @@ def on_store(event):
     file = event.encoded_dataset()
 
     def requests():
-        yield api.StoreRequest(header=api.StoreHeader(tenant=TENANT, size_bytes=len(file)))
+        yield api.StoreRequest(header=api.StoreHeader(tenant=TENANT))
         for start in range(0, len(file), CHUNK_BYTES):
             yield api.StoreRequest(data=file[start : start + CHUNK_BYTES])
+        yield api.StoreRequest(trailer=api.StoreTrailer(size_bytes=len(file)))
 
     try:
         call(event, lambda node, metadata: node.Store(requests(), metadata=metadata))

@@ -7,7 +7,7 @@
 //!   another one.
 //! - The number of unknown callers is bounded, in total and for each network.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use pacsvault_model::{
     config::ClusterConfig,
@@ -36,7 +36,8 @@ const UNKNOWN_CALLERS_PER_NETWORK_MAX: usize = 10;
 /// at least this long.
 const LOG_PERIOD_MS: u64 = 60_000;
 const LOG_LINES_MAX: u32 = 20;
-/// A peer is failing if an operation has failed this often in a row, last within `FAILING_FOR_MS`.
+/// A peer is failing if an operation has failed this often in a row, last within `FAILING_FOR_MS`. One
+/// rejected association is enough, because a modality may not try again.
 const FAILING_AFTER: u64 = 3;
 const FAILING_FOR_MS: u64 = 30 * 60_000;
 const NAMED_PEERS_MAX: usize = 10;
@@ -79,7 +80,10 @@ impl RemoteSystem {
 }
 
 #[derive(Default)]
-pub(crate) struct ActivityLog(Mutex<BTreeMap<RemoteSystem, Record>>);
+pub(crate) struct ActivityLog {
+    records: Mutex<BTreeMap<RemoteSystem, Record>>,
+    config: Mutex<Arc<ClusterConfig>>,
+}
 
 #[derive(Default)]
 struct Record {
@@ -145,13 +149,25 @@ impl ActivityLog {
             .collect()
     }
 
+    /// Names the failing systems that are expected to work: the peers, and the callers that have worked before
+    /// or have the address of a peer.
     pub fn warning(&self) -> Option<Warning> {
+        let config = self.config.lock().clone();
         let records = self.records();
+        let is_expected = |system: &RemoteSystem| {
+            system.unknown_address.is_none_or(|address| {
+                let mut peers = config.peers.values();
+                let mut namesakes = records
+                    .iter()
+                    .filter(|(other, _)| other.name == system.name);
+                namesakes.any(|(_, other)| other.last_success.is_some())
+                    || !system.name.is_empty()
+                        && peers.any(|peer| peer.source_addresses.contains(address))
+            })
+        };
         let failing: Vec<&str> = records
             .iter()
-            .filter(|(system, record)| {
-                system.unknown_address.is_none() && record.is_failing(wall_now().0)
-            })
+            .filter(|(system, record)| record.is_failing(wall_now().0) && is_expected(system))
             .map(|(system, _)| system.name.as_str())
             .collect();
         let action = format!(
@@ -159,21 +175,27 @@ impl ActivityLog {
             failing.first()?
         );
         let text = format!(
-            "these peers keep failing: {}",
+            "these systems are failing: {}",
             list_text(failing, NAMED_PEERS_MAX)
         );
         Some(Warning::new(ErrorCode::PeerFailing, text, action))
     }
 
-    /// Forgets the peers that were removed, and the unknown callers that have become peers.
-    pub fn retain_peers(&self, config: &ClusterConfig) {
-        self.records().retain(|system, _| {
-            config.peers.contains_key(&system.name) == system.unknown_address.is_none()
+    /// Forgets the unknown callers that have become peers. Of a removed peer, only the last success is kept.
+    pub fn retain_peers(&self, config: &Arc<ClusterConfig>) {
+        *self.config.lock() = config.clone();
+        self.records().retain(|system, record| {
+            let is_peer = config.peers.contains_key(&system.name);
+            if !is_peer && system.unknown_address.is_none() {
+                record.failures.clear();
+                record.streaks.clear();
+            }
+            !is_peer || system.unknown_address.is_none()
         });
     }
 
     fn records(&self) -> MutexGuard<'_, BTreeMap<RemoteSystem, Record>> {
-        self.0.lock()
+        self.records.lock()
     }
 }
 
@@ -211,9 +233,12 @@ impl Record {
     }
 
     fn is_failing(&self, now: u64) -> bool {
-        self.streaks.values().any(|(count, last_millis)| {
-            *count >= FAILING_AFTER && now.abs_diff(*last_millis) < FAILING_FOR_MS
-        })
+        self.streaks
+            .iter()
+            .any(|(operation, (count, last_millis))| {
+                (*count >= FAILING_AFTER || *operation == ASSOCIATION)
+                    && now.abs_diff(*last_millis) < FAILING_FOR_MS
+            })
     }
 }
 
@@ -299,5 +324,25 @@ mod tests {
         assert!(log.warning().is_some());
         log.record_success(&peer, "C-STORE");
         assert!(log.warning().is_none());
+    }
+
+    #[test]
+    fn rejected_caller_is_reported_only_if_it_has_worked() {
+        let config = Arc::new(ClusterConfig::default());
+        let caller = |last| RemoteSystem::caller(&config, "CT1", [10, 0, 0, last].into());
+        for earlier in [
+            None,
+            Some(RemoteSystem::peer("CT1")),
+            Some(caller(1)),
+            Some(caller(2)),
+        ] {
+            let log = ActivityLog::default();
+            earlier
+                .iter()
+                .for_each(|system| log.record_success(system, "C-STORE"));
+            log.retain_peers(&config);
+            log.record_failure(&caller(1), ASSOCIATION, "cause");
+            assert_eq!(log.warning().is_some(), earlier.is_some(), "{earlier:?}");
+        }
     }
 }

@@ -16,9 +16,9 @@ use pacsvault_dicom::Header;
 pub use pacsvault_dicom::attribute_value;
 use pacsvault_dimse::connect::Destination;
 use pacsvault_model::config::{ClusterConfig, Peer};
-use pacsvault_model::{catalog::command::Attribute, ids::Tenant, limits::LIST_ROWS_MAX, wire::v1};
+use pacsvault_model::{ids::Tenant, wire::v1};
 use pacsvault_net::{budget, tls};
-use pacsvault_ports::peer::{Find, FindLevel, Freshness, RequestError, Warning};
+use pacsvault_ports::peer::{RequestError, Warning};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -225,26 +225,5 @@ fn prefetch_peer_addresses(config: &ClusterConfig) {
         .filter_map(|peer| peer.address.as_ref())
     {
         pacsvault_runtime::dns::prefetch(address);
-    }
-}
-
-/// Builds a linearizable search request with default options.
-pub fn search_request(
-    tenant: &Tenant,
-    level: FindLevel,
-    filters: Vec<Attribute>,
-    rows_max: usize,
-) -> Find {
-    Find {
-        tenant: tenant.clone(),
-        level,
-        filters,
-        fuzzy: false,
-        order: None,
-        skip_rows: 0,
-        page_token: Vec::new(),
-        page_size: rows_max.min(LIST_ROWS_MAX),
-        count: false,
-        freshness: Freshness::Linearizable,
     }
 }

@@ -41,7 +41,6 @@ pub mod monitoring;
 pub mod outage;
 mod overload;
 pub mod peer_binding;
-mod query_keys;
 mod search;
 pub mod shutdown;
 mod slots;
@@ -50,4 +49,7 @@ pub mod unreadable;
 mod viewers;
 pub mod weak_settings;
 
-use pacsvault_imaging::open::{listing, retrieval};
+use pacsvault_imaging::{
+    open::{listing, retrieval},
+    query_keys,
+};

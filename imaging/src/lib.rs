@@ -13,5 +13,6 @@ pub mod accept;
 pub mod commitment;
 pub mod identity;
 pub mod open;
+pub mod query_keys;
 pub mod storage;
 pub mod upload;

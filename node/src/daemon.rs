@@ -834,7 +834,7 @@ mod tests {
         fs::write(
             dir.path().join("identity.toml"),
             format!(
-                "format = 7\nname = \"a1\"\ncluster = \"{}\"\nincarnation = \"{}\"\nnode = 4\n\
+                "format = 8\nname = \"a1\"\ncluster = \"{}\"\nincarnation = \"{}\"\nnode = 4\n\
                  initialized_cluster = false\nstores_created = false\n[volumes]\n",
                 ClusterId([7; 16]),
                 Incarnation([1; 16])

@@ -39,7 +39,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 const IDENTITY_FILE_NAME: &str = "identity.toml";
 /// The format of the data directory, which covers the identity file, the Raft log, the catalog and
 /// its history. See "Compatibility" in `CONTRIBUTING.md` for when to raise it.
-const DATA_DIRECTORY_FORMAT: u32 = 7;
+const DATA_DIRECTORY_FORMAT: u32 = 8;
 
 /// The part of the identity file that is the same in every format.
 #[derive(Deserialize)]

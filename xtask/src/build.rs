@@ -105,6 +105,11 @@ impl Build {
 
     /// Builds the product binaries, unless `PACSVAULT_BIN_DIR` names existing ones.
     pub fn build_product(self) -> anyhow::Result<()> {
+        self.build_binaries(&PRODUCT_BINARIES)
+    }
+
+    /// Like [`Self::build_product`], but for the given binaries.
+    pub fn build_binaries(self, binaries: &[&str]) -> anyhow::Result<()> {
         if env::var_os(BIN_DIR_VARIABLE).is_some() {
             eprintln!(
                 "note: {BIN_DIR_VARIABLE} is set, so the binaries in {} are used without \
@@ -113,9 +118,7 @@ impl Build {
             );
             return Ok(());
         }
-        let selection = PRODUCT_BINARIES
-            .into_iter()
-            .flat_map(|binary| ["--bin", binary]);
+        let selection = binaries.iter().flat_map(|binary| ["--bin", binary]);
         tools::run(self.cargo("build").args(selection))
     }
 

@@ -51,7 +51,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     let user_study = user_study.transpose()?;
     setup::run()?;
     let has_dcmtk = prerequisites::DCMTK.provide_or_skip("the DICOM step of the demo")?;
-    Build::Development.build_product()?;
+    Build::Development.build_binaries(&["pacsvault", "pacsvault-node", "pacsvault-gateway"])?;
     let binary = std::path::absolute(Build::Development.bin_dir().join("pacsvault"))?;
     let demo = Demo::start(&binary, &tools::target_dir().join("demo"))?;
 
@@ -87,20 +87,18 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         demo.use_dicom_during_outage()?;
     }
 
-    let data_dir = demo.directory.join(DATA_DIR);
     ensure!(
         demo.cluster.signal_and_wait("INT")?.success(),
         "the cluster did not stop cleanly"
     );
-    println!("\nThe demo passed: no acknowledged file was lost. To explore its cluster, run:\n");
+    println!(
+        "\nThe demo passed: no acknowledged file was lost.\n\nTo explore a synthetic hospital in your browser, and to stop a site there, run these commands and open the link that is printed:\n"
+    );
     println!(
         "  export PATH={}:\"$PATH\"",
         tools::shell_quote(Build::Development.bin_dir())
     );
-    println!(
-        "  pacsvault dev --data-dir {}",
-        tools::shell_quote(data_dir)
-    );
+    println!("  pacsvault dev");
     Ok(())
 }
 
@@ -160,7 +158,7 @@ impl Demo {
         let cluster = DevCluster::start(
             binary,
             directory,
-            &["--data-dir", DATA_DIR, "--base-port", &base_port],
+            &["--empty", "--data-dir", DATA_DIR, "--base-port", &base_port],
         )?;
         let demo = Self {
             cluster,

@@ -185,8 +185,8 @@ pub const DCMTK: Prerequisite = Prerequisite {
         relocation: DICOM_DICTIONARY,
     },
     tests: "package(pacsvault-tests) & \
-            test(/^(backup|disaster_recovery|dev_cluster|dicom|dicom_deid|life_cycle|media|s3|tutorial)::/) | \
-            package(pacsvault-tests) & test(/^security_(dimse|erasure|sandbox)::/)",
+            test(/^(backup|disaster_recovery|dev_cluster|dicom|dicom_deid|entry_points|life_cycle|media|s3|tutorial)::/) | \
+            package(pacsvault-tests) & test(/^security_(dimse|erasure|sandbox)::|::first_hour/)",
 };
 
 pub const PYTHON: Prerequisite = Prerequisite {
@@ -277,7 +277,7 @@ pub const NETWORK_TOOLS: Prerequisite = Prerequisite {
         programs: &["bin/ip", "sbin/tc", "usr/sbin/nft"],
         relocation: "",
     },
-    tests: "package(pacsvault-tests) & test(/^(chaos|isolated_site|slow_links)::/)",
+    tests: "package(pacsvault-tests) & test(/^(chaos|isolated_site|slow_links)::|::first_hour/)",
 };
 
 pub const NETWORK_FAULTS: Prerequisite = Prerequisite {
@@ -287,7 +287,7 @@ pub const NETWORK_FAULTS: Prerequisite = Prerequisite {
     source: Source::Machine {
         requirement: "emulating a network requires root, and a kernel with veth, TUN and nftables",
     },
-    tests: "package(pacsvault-tests) & test(/^(chaos|isolated_site)::/)",
+    tests: "package(pacsvault-tests) & test(/^(chaos|isolated_site)::|::first_hour/)",
 };
 
 pub const E2FSPROGS: Prerequisite = Prerequisite {

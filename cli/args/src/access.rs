@@ -5,17 +5,18 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use pacsvault_model::{ids::Digest, policy::ROLES};
 
-use crate::examples::examples;
+use crate::{examples::examples, share::parse_gateway_url};
 
 #[derive(Debug, Subcommand)]
 pub enum Auth {
-    /// Sign in with the cluster's OpenID Connect provider
+    /// Sign in with OpenID Connect, or print a link to the web application
     ///
     /// Open the URL that the command prints. Later commands send your token in addition to the
     /// client certificate, and run with your roles. If you already have a token, set
     /// PACSVAULT_TOKEN instead.
     #[command(after_help = examples(&[
         ("Sign in", "pacsvault access login"),
+        ("Open the web application without an identity provider", "pacsvault access login --web https://gateway.example.org:8042"),
         ("Sign in with MFA before a destructive operation", "pacsvault access login --mfa"),
         ("Sign in on a remote machine, over `ssh -L 8250:127.0.0.1:8250`", "pacsvault access login --port 8250"),
     ]))]
@@ -26,6 +27,10 @@ pub enum Auth {
         /// Local port for the browser's redirect, or 0 for any free port
         #[arg(long, value_name = "PORT", default_value_t = 0)]
         port: u16,
+        /// Instead, print a link that signs in to the web application at this address in the name of
+        /// your operator certificate. It works once, within 10 minutes, and the session lasts an hour
+        #[arg(long, value_name = "URL", value_parser = parse_gateway_url, conflicts_with_all = ["mfa", "port"])]
+        web: Option<String>,
     },
     /// Revoke and delete your saved token
     #[command(after_help = examples(&[("Sign out", "pacsvault access logout")]))]

@@ -91,7 +91,7 @@ pub struct Find {
     /// Kind of result to list
     #[arg(long, value_name = "LEVEL", value_enum, default_value_t = ResultLevel::Studies)]
     pub level: ResultLevel,
-    /// Sort by StudyDate, PatientName, PatientID, AccessionNumber or StudyInstanceUID. A leading
+    /// Sort by StudyDate, Arrival, PatientName, PatientID, AccessionNumber or StudyInstanceUID. A leading
     /// minus sign sorts in descending order [default: -StudyDate]
     #[arg(long, value_name = "ATTRIBUTE", allow_hyphen_values = true)]
     pub sort: Option<String>,

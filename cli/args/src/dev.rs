@@ -15,8 +15,9 @@ While it runs, other pacsvault commands use it unless you have configured anothe
 
 Examples:
   pacsvault dev                       Start a cluster whose data is deleted when it stops
+  pacsvault dev --empty               Start without the synthetic hospital
   pacsvault dev --data-dir ./cluster  Keep the data, or restart the cluster in that directory
-  pacsvault dev --base-port 21000     Use ports 21000 to 21015
+  pacsvault dev --base-port 21000     Use ports 21000 to 21016
   pacsvault dev --bind 0.0.0.0        Accept DICOM, DICOMweb and S3 from other machines
   pacsvault dev restart b             In another terminal: simulate a 30-second outage of site b";
 
@@ -27,15 +28,18 @@ pub struct Dev {
     /// subcommands control the one that was started first
     #[arg(long, global = true, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// First of the 16 consecutive ports that the cluster listens on [default: 11112, or the port
+    /// First of the 17 consecutive ports that the cluster listens on [default: 11112, or the port
     /// that the data directory was created with]
-    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1024..=65520))]
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1024..=65519))]
     pub base_port: Option<u16>,
     /// Address on which DICOM, DICOMweb and S3 listen. On an address other than loopback, DICOMweb
     /// requires a token, but DICOM accepts every client. 0.0.0.0 also opens the consoles, which then
     /// require the same token [default: PACSVAULT_DEV_BIND, or 127.0.0.1]
     #[arg(long, value_name = "IP")]
     pub bind: Option<IpAddr>,
+    /// Do not fill a new cluster with the studies and peers of a synthetic hospital
+    #[arg(long)]
+    pub empty: bool,
     #[command(subcommand)]
     pub command: Option<DevCommand>,
 }

@@ -97,7 +97,7 @@ fn parse_lifetime(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| "expected a duration of up to 90d, such as 30m, 12h or 14d".to_owned())
 }
 
-fn parse_gateway_url(text: &str) -> Result<String, String> {
+pub(crate) fn parse_gateway_url(text: &str) -> Result<String, String> {
     let url = text.trim_end_matches('/');
     let is_origin = url
         .split_once("://")

@@ -14,6 +14,7 @@ use super::{
     credentials,
     policy::{fetch_full_policy, update},
 };
+use crate::commands::shared::study_names::print_study_records;
 use crate::{
     context::Context,
     failure::Failure,
@@ -162,11 +163,7 @@ pub async fn run(context: &Context, command: Access) -> Result<(), Failure> {
                     reason,
                 })
                 .await?;
-            print_records(
-                context.out,
-                &["study"],
-                response.studies.iter().map(|study| json!({"study": study})),
-            );
+            print_study_records(context.out, &client, &["study"], response.studies.iter().map(|study| json!({"study": study}))).await;
             report_done(
                 context.out,
                 "\nYou have emergency access to these studies for one hour. This access has been \

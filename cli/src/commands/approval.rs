@@ -1,7 +1,7 @@
 //! The `approval` commands, which review operations that require two-person approval.
 
 use pacsvault_cli_args::access::Approval;
-use pacsvault_client::approvals::describe_command;
+use pacsvault_client::approvals::{affected_studies, describe_command};
 use pacsvault_model::{
     catalog::{Command, approval, command::GovernanceCommand},
     ids::Digest,
@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use super::shared::{
     erasure::{erased_studies, report_started},
     jobs::follow_started,
+    study_names::print_study_records,
 };
 use crate::{
     context::Context,
@@ -82,6 +83,13 @@ async fn review(
         .flat_map(|command| describe_command(command, &policy))
     {
         out.print(&Operation { description });
+    }
+    let studies = affected_studies(commands.iter().flat_map(Command::steps));
+    if !out.json && !studies.is_empty() {
+        let rows = studies
+            .iter()
+            .map(|scope| json!({"study": scope.to_string()}));
+        print_study_records(out, &client, &["study"], rows).await;
     }
     let Some(approved) = decision else {
         out.print(&ApprovalPending { digest });

@@ -15,7 +15,7 @@ use super::access::print_grants;
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Report, eprint_line, report_done},
+    output::{Report, eprint_line, print_records, report_done},
     token_cache::{SavedTokens, token_path},
 };
 
@@ -24,7 +24,21 @@ const SIGN_IN_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub async fn run(context: &Context, command: Auth) -> Result<(), Failure> {
     match command {
-        Auth::Login { mfa, port } => login(context, mfa, port).await,
+        Auth::Login {
+            web: Some(origin), ..
+        } => {
+            let link = connect_without_token(context)?
+                .governance()
+                .create_sign_in_link(&origin)
+                .await?;
+            print_records(context.out, &["link"], [json!({"link": link})]);
+            Ok(())
+        }
+        Auth::Login {
+            mfa,
+            port,
+            web: None,
+        } => login(context, mfa, port).await,
         Auth::Logout => logout(context).await,
         Auth::Whoami => whoami(context, &context.connect()?).await.map(drop),
     }

@@ -1,6 +1,7 @@
 //! The `access credentials` command, which lists everything that can authenticate to the cluster.
 
 use pacsvault_client::Client;
+use pacsvault_client::shares::{is_active, list_shares};
 use pacsvault_model::{
     catalog::hosts::{describe_holder, principal},
     policy::{access_keys::access_key_subject, matches_subject},
@@ -8,10 +9,7 @@ use pacsvault_model::{
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
 
-use super::{
-    share::{is_active, list_shares},
-    shared::overview::{fetch_overview, short_id},
-};
+use super::shared::overview::{fetch_overview, short_id};
 use crate::{
     context::Context,
     failure::Failure,
@@ -63,7 +61,10 @@ pub async fn run(context: &Context, client: &Client) -> Result<(), Failure> {
         }
     }
     for tenant in overview.tenants.iter().filter_map(|name| name.parse().ok()) {
-        let shares = match list_shares(client, &tenant, None).await {
+        let shares = match list_shares(client, &tenant, None)
+            .await
+            .map_err(Failure::from)
+        {
             Err(failure) if failure.code == ErrorCode::PermissionDenied => {
                 eprint_line(format!(
                     "warning: the share links of tenant {tenant} are not listed: {failure}"

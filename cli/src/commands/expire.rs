@@ -14,11 +14,12 @@ use crate::{
     output::{eprint_line, print_records, report_done, report_dry_run, time_text},
 };
 
-const PLAN_FIELDS: [&str; 9] = [
+const PLAN_FIELDS: [&str; 10] = [
     "action",
     "study",
     "patients",
     "study_date",
+    "description",
     "stored",
     "rule",
     "expired",
@@ -68,6 +69,7 @@ fn row(status: &v1::RetentionStatus, item: &v1::PlanItem) -> Value {
         "action": if item.blocked_by.is_empty() { "delete" } else { "keep" },
         "study": status.scope,
         "study_date": day_text(assessment.study_date_millis),
+        "description": status.description,
         "stored": day_text(assessment.stored_millis),
         "rule": last_date.map(|date| &date.rule),
         "expired": last_date.filter(|date| !date.if_latest).map(|date| day_text(date.until_millis)),

@@ -7,7 +7,7 @@ use pacsvault_cli_args::{self as args, ResultLevel};
 use pacsvault_client::Client;
 use pacsvault_dicom::{Vr, keyword, lookup_searchable, lookup_searchable_by_name, tags};
 use pacsvault_model::{catalog::command::Attribute, limits::LIST_ROWS_MAX};
-use pacsvault_ports::peer::{Find, FindLevel, Freshness};
+use pacsvault_ports::peer::{Find, FindLevel};
 use serde_json::{Map, Value, json};
 
 use crate::{
@@ -15,6 +15,7 @@ use crate::{
     failure::Failure,
     output::{Listing, Report, Row, count_text, eprint_line},
 };
+use pacsvault_client::curation::patient::format_value;
 
 /// Returns the header and the DICOM tag of each table column for the given query level.
 fn columns(level: ResultLevel) -> &'static [(&'static str, u32)] {
@@ -123,16 +124,10 @@ pub async fn run(context: &Context, args: args::Find) -> Result<(), Failure> {
         ResultLevel::Instances => FindLevel::Instance,
     };
     let find = Find {
-        tenant: client.config().tenant.clone(),
-        level,
-        filters,
         fuzzy,
         order: args.sort.as_deref().map(parse_sort_key).transpose()?,
-        skip_rows: 0,
-        page_token: Vec::new(),
-        page_size: LIST_ROWS_MAX,
         count: args.count,
-        freshness: Freshness::Linearizable,
+        ..Find::new(&client.config().tenant, level, filters, LIST_ROWS_MAX)
     };
     if args.count {
         let total = client
@@ -251,31 +246,6 @@ fn attributes_json(row: &[Attribute]) -> Value {
     )
 }
 
-/// Formats an attribute value for a table, for example as `2024-03-01`, `CT+SR` or `Smith, John`.
-fn format_value(tag: u32, value: &str) -> String {
-    match lookup_searchable(tag).map(|attribute| attribute.vr) {
-        Some(Vr::Da) if value.len() == 8 && value.is_ascii() => {
-            format!("{}-{}-{}", &value[..4], &value[4..6], &value[6..])
-        }
-        Some(Vr::Pn) => {
-            let mut parts = value
-                .split('=')
-                .next()
-                .unwrap_or_default()
-                .split('^')
-                .filter(|part| !part.is_empty());
-            let family_name = parts.next().unwrap_or_default();
-            let other_components: Vec<&str> = parts.collect();
-            if other_components.is_empty() {
-                family_name.to_owned()
-            } else {
-                format!("{family_name}, {}", other_components.join(" "))
-            }
-        }
-        _ => value.replace('\\', "+"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -323,7 +293,7 @@ mod tests {
     fn names_and_dates_are_formatted_for_display() {
         assert_eq!(
             format_value(tags::PATIENT_NAME, "Yamada^Tarou^^=山田^太郎"),
-            "Yamada, Tarou"
+            "Yamada, Tarou = 山田, 太郎"
         );
         assert_eq!(format_value(tags::STUDY_DATE, "20240301"), "2024-03-01");
     }

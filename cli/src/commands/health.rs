@@ -82,16 +82,19 @@ impl Report for HealthOutput<'_> {
 
     fn text(&self) -> String {
         let report = self.report;
-        let mut lines = vec![headline(report), String::new()];
+        let mut lines = vec![headline(report)];
+        let next_step = report.headline.iter().map(|headline| &headline.next_step);
+        lines.extend(
+            next_step
+                .filter(|step| !step.is_empty())
+                .map(|step| format!("Next step: {step}")),
+        );
+        lines.push(String::new());
         if !report.sites.is_empty() {
             let rows: Vec<_> = report.sites.iter().map(site_row).collect();
             lines.push(format_table(&["SITE", "CAN STORE", "CAN READ"], &rows));
             lines.push(String::new());
         }
-        lines.push(format!(
-            "All data survives the loss of a site: {}",
-            answer_text(report.survives_site_loss)
-        ));
         if !report.evaluated_by.is_empty() {
             lines.push(format!("Evaluated by node {}", report.evaluated_by));
         }
@@ -101,6 +104,15 @@ impl Report for HealthOutput<'_> {
             let names = check_names(&problems.unevaluated);
             lines.push(format!(
                 "\n[UNKNOWN] These checks could not be evaluated: {names}"
+            ));
+        }
+        if !report.work_items.is_empty() {
+            lines.push("\nWork list of the PACS administrator:".to_owned());
+        }
+        for item in &report.work_items {
+            lines.push(format!(
+                "  {} {} [{}]",
+                item.message, item.action, item.code
             ));
         }
         if self.lists_all {
@@ -130,6 +142,9 @@ fn check_row(check: &HealthCheck) -> Vec<String> {
 }
 
 fn failing_check_lines(check: &HealthCheck) -> Vec<String> {
+    if !check.caused_by.is_empty() {
+        return labeled("leads to", [format!("{}: {}", check.name, check.summary)]);
+    }
     let status = status_label(check.status());
     let mut lines = vec![format!("\n[{status}] {}: {}", check.name, check.summary)];
     lines.extend(labeled("also", check.details.iter().cloned()));
@@ -155,33 +170,25 @@ mod tests {
     #[test]
     fn failing_check_is_printed_with_its_guidance() {
         let expected = "\
-WARNING: links
+WARNING: A link is slow. All studies are readable.
+Next step: Check the network.
 
 SITE  CAN STORE  CAN READ
 east  NO         unknown
 
-All data survives the loss of a site: yes
 Evaluated by node east-1
 
 [WARNING] links: A link is slow.
   also:        east to west carries 10 Mbit/s
   impact:      Writes are slow.
   next step:   Check the network.
-  runbook:     docs/runbooks/slow-link.md";
+  runbook:     docs/runbooks/slow-link.md
+  leads to:    site-writes: Site east cannot store.";
         assert_eq!(sample_text(false), expected);
     }
 
     #[test]
-    fn unevaluated_checks_do_not_obscure_a_failure() {
-        let mut report = sample_report();
-        report.checks[1].set_status(HealthStatus::Unknown);
-        assert_eq!(headline(&report), "WARNING: links");
-        report.checks[0].set_status(HealthStatus::Ok);
-        assert_eq!(headline(&report), "WARNING: quorum");
-    }
-
-    #[test]
     fn passing_checks_are_listed_on_request() {
-        assert!(sample_text(true).contains("quorum  OK"));
+        assert!(sample_text(true).contains("quorum       OK"));
     }
 }

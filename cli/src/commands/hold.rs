@@ -2,7 +2,6 @@
 
 use pacsvault_cli_args::retention::{Hold, ScopeSelection};
 use pacsvault_client::Client;
-use pacsvault_client::curation::patient::with_patients;
 use pacsvault_model::{
     catalog::{Command, command::GovernanceCommand},
     wire::v1,
@@ -14,6 +13,7 @@ use super::shared::{
     destructive::execute_or_request_approval,
     retention_status::{fetch_patient_statuses, fetch_selected_statuses},
 };
+use crate::commands::shared::study_names::{StudyNames, print_study_records, with_study};
 use crate::{
     context::Context,
     failure::Failure,
@@ -37,17 +37,21 @@ pub async fn run(context: &Context, command: Hold) -> Result<(), Failure> {
     let client = context.connect()?;
     let out = context.out;
     match command {
-        Hold::List => print_records(
-            out,
-            &HOLD_FIELDS,
-            client
-                .governance()
-                .overview()
-                .await?
-                .holds
-                .iter()
-                .map(hold_json),
-        ),
+        Hold::List => {
+            print_study_records(
+                out,
+                &client,
+                &HOLD_FIELDS,
+                client
+                    .governance()
+                    .overview()
+                    .await?
+                    .holds
+                    .iter()
+                    .map(hold_json),
+            )
+            .await
+        }
         Hold::Place {
             name,
             selection,
@@ -73,7 +77,7 @@ pub async fn run(context: &Context, command: Hold) -> Result<(), Failure> {
                 ))
                 .with_hint("run `pacsvault retention hold list` to list legal holds"));
             }
-            print_records(out, &HOLD_FIELDS, holds.iter().map(hold_json));
+            print_study_records(out, &client, &HOLD_FIELDS, holds.iter().map(hold_json)).await;
             if !yes {
                 return report_dry_run(out);
             }
@@ -105,6 +109,12 @@ async fn hold_scopes(
 ) -> Result<(), Failure> {
     let tenant_scope = selection.all.then(|| client.config().tenant.to_string());
     let statuses = fetch_selected_statuses(client, selection).await?;
+    let names = StudyNames::load(
+        context.out,
+        client,
+        statuses.iter().map(|status| status.scope.as_str()),
+    )
+    .await;
     let scopes = statuses.into_iter().map(|status| status.scope);
     for scope in scopes.chain(tenant_scope) {
         let request = v1::PlaceHoldRequest {
@@ -116,6 +126,7 @@ async fn hold_scopes(
         }
         context.out.print(&HoldPlaced {
             request: &request,
+            target: names.describe(&request.scope),
             dry_run,
         });
     }
@@ -150,12 +161,19 @@ async fn hold_patient(
         client.call(request.clone()).await?;
     }
     let out = context.out;
-    let to_row = |status: &v1::RetentionStatus| {
-        with_patients(json!({"study": status.scope}), &status.patients, out.json)
-    };
-    print_records(out, &["study", "patients"], statuses.iter().map(to_row));
+    let to_row =
+        |status: &v1::RetentionStatus| with_study(json!({"study": status.scope}), status, out);
+    print_records(
+        out,
+        &["study", "patients", "study_date", "description"],
+        statuses.iter().map(to_row),
+    );
     out.print(&HoldPlaced {
         request: &request,
+        target: format!(
+            "all present and future studies of patient {}",
+            request.patient
+        ),
         dry_run,
     });
     Ok(())
@@ -164,6 +182,7 @@ async fn hold_patient(
 /// A legal hold that was placed, or that a dry run would place.
 struct HoldPlaced<'a> {
     request: &'a v1::PlaceHoldRequest,
+    target: String,
     dry_run: bool,
 }
 
@@ -178,20 +197,11 @@ impl Report for HoldPlaced<'_> {
     }
 
     fn text(&self) -> String {
-        let v1::PlaceHoldRequest {
-            name,
-            scope,
-            patient,
-            ..
-        } = self.request;
         let verb = if self.dry_run {
             "Would place"
         } else {
             "Placed"
         };
-        if patient.is_empty() {
-            return format!("{verb} legal hold {name} on {scope}");
-        }
-        format!("\n{verb} legal hold {name} on all present and future studies of patient {patient}")
+        format!("{verb} legal hold {} on {}", self.request.name, self.target)
     }
 }

@@ -6,7 +6,7 @@ use pacsvault_client::{
     listing::{distinct_older_versions, list_all},
 };
 use pacsvault_dicom::tags;
-use pacsvault_model::catalog::CommittedVersion;
+use pacsvault_model::{catalog::CommittedVersion, ids::Collection};
 use pacsvault_ports::peer::ListScope;
 use pacsvault_view::{
     buckets::{is_delete_marker, is_upload_part},
@@ -18,6 +18,7 @@ use super::shared::{
     version::{DELETE_MARKER_LABEL, tolerance_text},
     view::outgoing_view,
 };
+use crate::commands::shared::study_names::StudyNames;
 use crate::{
     context::Context,
     failure::Failure,
@@ -60,6 +61,7 @@ struct CollectionRow {
     name: String,
     objects: u64,
     size_bytes: u64,
+    description: String,
 }
 
 impl Row for CollectionRow {
@@ -72,6 +74,7 @@ impl Row for CollectionRow {
             self.name.clone(),
             self.objects.to_string(),
             size_text(self.size_bytes),
+            self.description.clone(),
         ]
     }
 }
@@ -108,11 +111,18 @@ async fn list_collections(context: &Context, client: &Client) -> Result<(), Fail
         (ListScope::Studies, "study"),
         (ListScope::Buckets, "bucket"),
     ] {
-        for row in list_all(client, &scope).await?.collections {
+        let rows = list_all(client, &scope).await?.collections;
+        let studies = rows.iter().filter_map(|row| match &row.collection {
+            Collection::Study(uid) => Some(uid.as_str()),
+            Collection::Bucket(_) => None,
+        });
+        let names = StudyNames::load(context.out, client, studies).await;
+        for row in rows {
             let name = row.collection.to_string();
             has_buckets |= name.starts_with('@');
             listing.push(&CollectionRow {
                 kind,
+                description: names.get(&name),
                 name,
                 objects: row.objects,
                 size_bytes: row.size_bytes,
@@ -133,6 +143,7 @@ async fn list_collections(context: &Context, client: &Client) -> Result<(), Fail
             },
             "OBJECTS",
             "SIZE",
+            "PATIENT AND STUDY",
         ]);
     }
     Ok(())

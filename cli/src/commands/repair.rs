@@ -1,7 +1,5 @@
 //! The `repair` commands, which monitor and control automatic repair.
 
-use std::pin::pin;
-
 use futures::TryStreamExt;
 use pacsvault_admin::{
     retry,
@@ -13,10 +11,11 @@ use pacsvault_view::json;
 use serde_json::{Value, json};
 
 use super::{expunge, shared::health};
+use crate::commands::shared::study_names::print_study_records;
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Listing, Report, Row, format_table, report_done, time_text},
+    output::{Report, format_table, report_done, time_text},
 };
 
 pub async fn run(context: &Context, command: Repair) -> Result<(), Failure> {
@@ -33,12 +32,18 @@ pub async fn run(context: &Context, command: Repair) -> Result<(), Failure> {
         }
         Repair::Unreadable => {
             let layout = client.coordinator().linearizable_layout().await?;
-            let mut listing = Listing::new(context.out);
-            let mut studies = pin!(affected_studies(&client, &layout));
-            while let Some(study) = studies.try_next().await? {
-                listing.push(&study);
-            }
-            listing.finish(&["STUDY", "AFFECTED OBJECTS", "OBJECTS"]);
+            let to_row = |study: AffectedStudy| json!({"study": study.study.as_str(), "affected_objects": study.affected_objects, "objects": study.objects});
+            let rows: Vec<_> = affected_studies(&client, &layout)
+                .map_ok(to_row)
+                .try_collect()
+                .await?;
+            print_study_records(
+                context.out,
+                &client,
+                &["study", "affected_objects", "objects"],
+                rows,
+            )
+            .await;
             Ok(())
         }
         Repair::DeclareLost { yes } => expunge::declare_lost(context, &client, yes).await,
@@ -123,20 +128,6 @@ impl Report for RepairStatus<'_> {
                 .to_owned(),
         );
         lines.join("\n")
-    }
-}
-
-impl Row for AffectedStudy {
-    fn json(&self) -> Value {
-        json!({"study": self.study.as_str(), "affected_objects": self.affected_objects, "objects": self.objects})
-    }
-
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.study.to_string(),
-            self.affected_objects.to_string(),
-            self.objects.to_string(),
-        ]
     }
 }
 

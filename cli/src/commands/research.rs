@@ -3,7 +3,7 @@
 use std::{path::Path, slice};
 
 use pacsvault_cli_args::research::{self as args, Research, Retain};
-use pacsvault_client::{ErrorCode, Find, FindLevel, Freshness};
+use pacsvault_client::{ErrorCode, Find, FindLevel};
 use pacsvault_deid::{Descriptor, Exclusion, Options, Project, ProjectKey};
 use pacsvault_dicom::{keyword, query::parse_conditions};
 use pacsvault_model::limits::LIST_ROWS_MAX;
@@ -88,16 +88,13 @@ async fn export(context: &Context, args: args::Export) -> Result<(), Failure> {
     }
     let client = context.connect()?;
     let find = Find {
-        tenant: client.config().tenant.clone(),
-        level: FindLevel::Study,
-        filters,
         fuzzy,
-        order: None,
-        skip_rows: 0,
-        page_token: Vec::new(),
-        page_size: LIST_ROWS_MAX,
-        count: false,
-        freshness: Freshness::Linearizable,
+        ..Find::new(
+            &client.config().tenant,
+            FindLevel::Study,
+            filters,
+            LIST_ROWS_MAX,
+        )
     };
     let studies = find_studies(&client, &project, find).await?;
     if studies.is_empty() {

@@ -6,20 +6,21 @@ use std::collections::BTreeSet;
 use pacsvault_cli_args::share::{Create, Share};
 use pacsvault_client::{
     Client,
-    shares::{self, NewShare, series_with_reports},
+    shares::{self, NewShare, is_active, list_shares, series_with_reports},
 };
 use pacsvault_model::{
     catalog::command::GovernanceCommand,
-    ids::{ObjectScope, Tenant, Uid},
+    ids::{ObjectScope, Uid},
     wire::v1,
 };
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
 
+use super::shared::study_names::print_study_records;
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Output, Report, eprint_line, print_records, time_text},
+    output::{Output, Report, eprint_line, time_text},
     resolve::object::parse_scope,
 };
 
@@ -32,8 +33,9 @@ pub async fn run(context: &Context, command: Share) -> Result<(), Failure> {
             let mut shares = list_shares(&client, &client.config().tenant, study).await?;
             shares.retain(|share| all || is_active(share));
             shares.sort_by_key(|share| share.since_millis);
-            print_records(
+            print_study_records(
                 out,
+                &client,
                 &[
                     "id",
                     "study",
@@ -44,15 +46,12 @@ pub async fn run(context: &Context, command: Share) -> Result<(), Failure> {
                     "state",
                 ],
                 shares.iter().map(share_json),
-            );
+            )
+            .await;
             Ok(())
         }
         Share::Revoke { ids, study } => revoke(&client, out, &ids, study).await,
     }
-}
-
-pub fn is_active(share: &v1::ShareSummary) -> bool {
-    !["expired", "revoked"].contains(&share.state.as_str())
 }
 
 fn share_json(share: &v1::ShareSummary) -> Value {
@@ -68,33 +67,6 @@ fn share_json(share: &v1::ShareSummary) -> Value {
         "state": share.state,
         "revoked_by": share.revoked_by,
     })
-}
-
-/// Returns all share links of `study`, or of the tenant if no study is given.
-pub async fn list_shares(
-    client: &Client,
-    tenant: &Tenant,
-    study: Option<Uid>,
-) -> Result<Vec<v1::ShareSummary>, Failure> {
-    let scope = study
-        .map_or_else(
-            || ObjectScope::for_tenant(tenant),
-            |study| ObjectScope::for_study(tenant, study),
-        )
-        .to_string();
-    let mut request = v1::ListSharesRequest {
-        scope,
-        ..v1::ListSharesRequest::default()
-    };
-    let mut shares = Vec::new();
-    loop {
-        let page = client.call(request.clone()).await?;
-        shares.extend(page.shares);
-        request.page_token = page.next_page_token;
-        if request.page_token.is_empty() {
-            return Ok(shares);
-        }
-    }
 }
 
 async fn create(client: &Client, out: Output, args: Create) -> Result<(), Failure> {

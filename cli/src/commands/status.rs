@@ -140,7 +140,11 @@ fn check_cluster(snapshot: &StatusSnapshot) -> Result<(), Failure> {
         return Err(Failure::new(ErrorCode::NodeUnreachable, text));
     }
     health_report::ensure_ok(&snapshot.health_report)?;
-    match view.warnings().count() {
+    match view
+        .warnings()
+        .filter(|(_, warning)| !warning.code.is_work_item())
+        .count()
+    {
         0 => Ok(()),
         count => Err(Failure::new(
             ErrorCode::Unhealthy,
@@ -270,11 +274,21 @@ impl Report for ClusterStatus<'_> {
     }
 }
 
-/// Returns the overall health, followed by one line for each problem.
+/// Returns the overall health, followed by its effect and one line for each cause.
 fn health_summary(report: &HealthReport) -> Vec<String> {
     let mut lines = vec![health_report::status_label(report.status())];
     let problems = Problems::from_report(report);
-    for check in problems.primary {
+    lines.extend(
+        report
+            .headline
+            .iter()
+            .map(|headline| headline.effect.clone()),
+    );
+    for check in problems
+        .primary
+        .into_iter()
+        .filter(|check| check.caused_by.is_empty())
+    {
         lines.push(format!("{}: {}", check.name, check.summary));
     }
     if !problems.unevaluated.is_empty() {

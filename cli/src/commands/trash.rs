@@ -16,6 +16,7 @@ use super::{
         retention_status::{fetch_statuses, retention_request},
     },
 };
+use crate::commands::shared::study_names::with_study;
 use crate::{
     context::Context,
     failure::Failure,
@@ -30,16 +31,25 @@ fn print_statuses<'a>(
     statuses: impl IntoIterator<Item = &'a v1::RetentionStatus>,
 ) {
     let row = |status: &v1::RetentionStatus| {
-        json!({
+        let row = json!({
             "scope": status.scope,
             "versions": status.trashed,
             "purge_at": time_text(status.purge_millis),
             "blocked_by": status.retention_reason,
-        })
+        });
+        with_study(row, status, context.out)
     };
     print_records(
         context.out,
-        &["scope", "versions", "purge_at", "blocked_by"],
+        &[
+            "scope",
+            "patients",
+            "study_date",
+            "description",
+            "versions",
+            "purge_at",
+            "blocked_by",
+        ],
         statuses.into_iter().map(row),
     );
 }
@@ -98,6 +108,7 @@ pub async fn run(context: &Context, command: Trash) -> Result<(), Failure> {
         Trash::List => {
             let request = v1::ExplainRetentionRequest {
                 trashed: true,
+                describe_patients: true,
                 ..retention_request(&client.config().tenant)
             };
             print_statuses(context, &fetch_statuses(&client, request).await?);

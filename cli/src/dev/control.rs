@@ -29,6 +29,7 @@ use crate::dev::{Error, info::ClusterInfo};
 
 /// The subdirectory of the data directory that contains the socket.
 pub const RUN_DIRECTORY: &str = "run";
+pub const SOCKET_FILE: &str = "control.sock";
 const MAX_MESSAGE_BYTES: u64 = 256 << 10;
 /// How long a client waits for a response. This exceeds the time that a shutdown may take.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -155,7 +156,7 @@ fn with_socket_path<T>(
 ) -> io::Result<T> {
     let directory = File::open(data_dir.join(RUN_DIRECTORY))?;
     use_path(Path::new(&format!(
-        "/proc/self/fd/{}/control.sock",
+        "/proc/self/fd/{}/{SOCKET_FILE}",
         directory.as_raw_fd()
     )))
 }

@@ -10,6 +10,7 @@
 //! web-token             The token of the web interfaces that are not on a loopback address
 //! base-port             The first port of the cluster
 //! s3-access-key.json    The S3 credentials
+//! sample-cd/            A study to import
 //! logs/NAME.log         Output of each process
 //! run/control.sock      Control socket of the running cluster
 //! ```
@@ -198,6 +199,10 @@ impl DataDirectory {
         self.enroll(GATEWAY, ports).await?;
         self.join("application/client --tenants main", "--out application")
             .await?;
+        // A gateway does for a user only what it may do itself.
+        for role in ["auditor", "peer-admin"] {
+            run_cli(&self.path, ["access", "grant", "gateway/dev", role]).await?;
+        }
         let marker = self.path.join(CREATING_FILE);
         fs::remove_file(&marker).map_err(|error| Error::file("delete", &marker, error))?;
         // If the marker returned after a power failure, the next start would delete the data.

@@ -20,6 +20,10 @@ pub struct ClusterInfo {
     pub dicomweb_url: String,
     /// The URL of the web application.
     pub web_url: String,
+    /// A one-time link that signs in as the administrator. Only `pacsvault dev` itself prints it.
+    pub sign_in_link: Option<String>,
+    /// The directory of a study that can be imported, unless the cluster was created empty.
+    pub sample_cd: Option<PathBuf>,
     /// The token for the web interfaces that are reachable from other machines, if there are any.
     pub web_token: Option<String>,
     /// The S3 endpoint of the gateway.

@@ -12,6 +12,7 @@ pub mod command;
 mod control;
 mod directory;
 mod error;
+mod hospital;
 pub mod info;
 pub mod operations;
 mod processes;

@@ -16,6 +16,7 @@ use std::{
     time::Duration,
 };
 
+use pacsvault_client::config::ENV_DEV_SOCKET;
 use pacsvault_view::text::path_text;
 use rustix::process::{Pid, Signal};
 use tokio::process::Child;
@@ -23,6 +24,7 @@ use tokio::process::Child;
 use crate::dev::{
     Error,
     command::{child_command, current_binary},
+    control::{RUN_DIRECTORY, SOCKET_FILE},
     directory::DataDirectory,
     topology::GATEWAY,
 };
@@ -70,6 +72,12 @@ impl Processes {
             .arg(directory.config_path(name))
             .stdout(open_log()?)
             .stderr(open_log()?);
+        if name == GATEWAY {
+            // The path is relative, because socket addresses are limited to 107 bytes.
+            command
+                .current_dir(directory.path().join(RUN_DIRECTORY))
+                .env(ENV_DEV_SOCKET, SOCKET_FILE);
+        }
         let child = command
             .spawn()
             .map_err(|error| Error::file("run", binary, error))?;
@@ -176,6 +184,7 @@ pub fn find_binary(name: &str) -> Result<PathBuf, Error> {
     std::iter::once(sibling.clone())
         .chain(on_path)
         .find(|path| path.is_file())
+        .and_then(|path| std::path::absolute(path).ok())
         .ok_or_else(|| Error::BinaryNotFound {
             name: name.to_owned(),
             expected: sibling,

@@ -9,6 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pacsvault_remote::DiscardingReceiver;
 use tokio::{
     net::{UnixListener, UnixStream},
     time::{sleep, timeout},
@@ -19,6 +20,7 @@ use crate::dev::{
     command::run_cli,
     control::{self, Request, Response},
     directory::{self, DataDirectory, GATEWAY_CLIENT_CONFIG, OPERATOR_CONFIG},
+    hospital::{self, SAMPLE_CD, WORKSTATION},
     info::{AccessKey, ClusterInfo, Dicom, ProcessInfo, S3},
     processes::{Processes, describe_log},
     readiness::{self, POLL_INTERVAL},
@@ -56,7 +58,7 @@ pub enum Event<'a> {
 
 /// Runs a development cluster until it receives a termination signal or a shutdown request. Without
 /// `data_dir`, the data is stored in a temporary directory. DICOM, DICOMweb and S3 listen on
-/// `gateway_ip`.
+/// `gateway_ip`. A new cluster receives a synthetic hospital unless `is_empty` is set.
 ///
 /// The future must run on the main thread, because the processes are killed when the thread that
 /// started them exits.
@@ -67,6 +69,7 @@ pub async fn run(
     data_dir: Option<&Path>,
     base_port: Option<u16>,
     gateway_ip: IpAddr,
+    is_empty: bool,
     on_event: &dyn Fn(Event),
 ) -> Result<(), Error> {
     let mut signals = TerminationSignals::install()?;
@@ -82,7 +85,7 @@ pub async fn run(
 
     on_event(Event::Starting);
     let outcome = tokio::select! {
-        outcome = supervisor.start_and_serve() => outcome.map(Some),
+        outcome = supervisor.start_and_serve(is_empty) => outcome.map(Some),
         () = signals.recv() => Ok(None),
     };
     if outcome.is_ok() {
@@ -116,16 +119,31 @@ struct PendingShutdown {
 }
 
 impl Supervisor<'_> {
-    async fn start_and_serve(&mut self) -> Result<PendingShutdown, Error> {
+    async fn start_and_serve(&mut self, is_empty: bool) -> Result<PendingShutdown, Error> {
         let started_at = Instant::now();
+        let needs_hospital = self.directory.is_new() && !is_empty;
         self.directory.prepare(self.ports)?;
         self.start_nodes().await?;
         let access_key = self.load_or_create_access_key().await?;
         self.start_gateway().await?;
+        let workstation =
+            DiscardingReceiver::start(WORKSTATION, self.ports.workstation_address()).await;
+        let _workstation = workstation.map_err(|error| startup_failure(&error.to_string()))?;
+        if needs_hospital {
+            hospital::create(self.directory.path(), self.ports).await?;
+        }
+        let mut info = self.info(&access_key);
+        let client = readiness::connect(self.directory.path())?;
+        // A restarted cluster may be unable to write. The summary shows how to print a link later.
+        info.sign_in_link = client
+            .governance()
+            .create_sign_in_link(&info.web_url)
+            .await
+            .ok();
 
         let listener = control::listen(self.directory.path())?;
         control::claim_default(self.directory.path());
-        (self.on_event)(Event::Ready(&self.info(&access_key), started_at.elapsed()));
+        (self.on_event)(Event::Ready(&info, started_at.elapsed()));
         self.serve(&listener, &access_key).await
     }
 
@@ -373,6 +391,8 @@ impl Supervisor<'_> {
             },
             dicomweb_url: format!("http://{}/dicom-web", ports.web_address()),
             web_url: format!("http://{}", ports.web_address()),
+            sign_in_link: None,
+            sample_cd: Some(data_dir.join(SAMPLE_CD)).filter(|path| path.exists()),
             web_token: self.directory.web_token(self.ports),
             s3: S3 {
                 endpoint_url: format!("http://{}", ports.s3_address()),

@@ -30,7 +30,7 @@ const COLUMNS: u16 = 512;
 const PIXEL_BYTES: usize = 2 * 512 * 512;
 
 /// The storage SOP class UIDs (`SPEC: PS3.6 §A`).
-const CT_IMAGE: &str = "1.2.840.10008.5.1.4.1.1.2";
+pub(super) const CT_IMAGE: &str = "1.2.840.10008.5.1.4.1.1.2";
 const MULTI_FRAME_IMAGE: &str = "1.2.840.10008.5.1.4.1.1.7.3";
 /// The Implementation Class UID of the generated files. UIDs under the root 2.25 need no
 /// registration.
@@ -51,29 +51,21 @@ pub fn write_study(
 ) -> io::Result<Vec<PathBuf>> {
     fs::create_dir_all(dir)?;
     let mut paths = Vec::new();
-    for number in 1..=spec.slices {
-        let path = dir.join(format!("ct-{number:04}.dcm"));
-        write_instance(
-            &path,
-            ct_slice(spec, number),
-            CT_IMAGE,
-            &instance_uid(spec, 1, number),
-        )?;
-        on_file_written(fs::metadata(&path)?.len());
-        paths.push(path);
-    }
-    if spec.frames > 0 {
-        let path = dir.join("multi-frame.dcm");
-        write_instance(
-            &path,
-            multi_frame(spec),
-            MULTI_FRAME_IMAGE,
-            &instance_uid(spec, 2, 1),
-        )?;
+    for (name, dataset) in instances(spec) {
+        let path = dir.join(name);
+        fs::write(&path, encode_file(&dataset))?;
         on_file_written(fs::metadata(&path)?.len());
         paths.push(path);
     }
     Ok(paths)
+}
+
+/// Returns the file name and the data set of each instance.
+pub(super) fn instances(spec: StudySpec) -> impl Iterator<Item = (String, DataSet)> {
+    let slices = (1..=spec.slices)
+        .map(move |number| (format!("ct-{number:04}.dcm"), ct_slice(spec, number)));
+    let frames = (spec.frames > 0).then(|| ("multi-frame.dcm".to_owned(), multi_frame(spec)));
+    slices.chain(frames)
 }
 
 /// Returns the Study Instance UID. It uses the root 2.25, which needs no registration (`SPEC: PS3.5
@@ -90,26 +82,20 @@ fn instance_uid(spec: StudySpec, series: u32, number: u32) -> String {
     format!("{}{number:05}", series_uid(spec, series))
 }
 
-/// Writes a DICOM Part 10 file, which consists of a preamble, the file meta information and the
+/// Returns a DICOM Part 10 file, which consists of a preamble, the file meta information and the
 /// data set.
-fn write_instance(
-    path: &Path,
-    dataset: DataSet,
-    sop_class_uid: &str,
-    sop_instance_uid: &str,
-) -> io::Result<()> {
+pub(super) fn encode_file(dataset: &DataSet) -> Vec<u8> {
+    let sop_class_uid = dataset.ascii(tags::SOP_CLASS_UID);
+    let sop_instance_uid = dataset.ascii(tags::SOP_INSTANCE_UID);
     let meta = FileMeta {
         implementation_class_uid: IMPLEMENTATION_CLASS_UID,
         ..FileMeta::new(
-            sop_class_uid,
-            sop_instance_uid,
+            &sop_class_uid,
+            &sop_instance_uid,
             transfer_syntax::EXPLICIT_LITTLE,
         )
     };
-    fs::write(
-        path,
-        [meta.encode(), dataset.write(Encoding::EXPLICIT_LITTLE)].concat(),
-    )
+    [meta.encode(), dataset.write(Encoding::EXPLICIT_LITTLE)].concat()
 }
 
 fn common_attributes(

@@ -19,7 +19,7 @@ pub const AE_TITLE: &str = "PACSVAULT";
 /// Number of Raft voters that the cluster chooses among six nodes.
 pub const VOTER_COUNT: usize = 5;
 
-const PORT_COUNT: u16 = 16;
+const PORT_COUNT: u16 = 17;
 /// The first ports of the range are those of DICOM, DICOMweb and S3.
 const GATEWAY_PORT_COUNT: u16 = 3;
 const FIRST_NODE_OFFSET: u16 = 10;
@@ -60,6 +60,14 @@ impl Ports {
 
     pub fn s3_address(self) -> String {
         self.address(2)
+    }
+
+    pub fn workstation_address(self) -> SocketAddr {
+        (
+            Ipv4Addr::LOCALHOST,
+            self.base.saturating_add(PORT_COUNT - 1),
+        )
+            .into()
     }
 
     /// Returns the address at which a process serves health checks and metrics. A node also serves

@@ -1,6 +1,6 @@
 //! The errors of the client.
 
-use std::io;
+use std::{error::Error as _, io, iter};
 
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
@@ -9,9 +9,15 @@ use tonic_types::StatusExt;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// An endpoint, a certificate, the private key or a metadata value is invalid.
+    /// An endpoint, an environment variable or a metadata name is invalid.
     #[error("invalid client configuration: {0}")]
     Config(String),
+    /// The client's certificate is not valid for the CA, or the nodes belong to another cluster.
+    #[error("invalid certificate: {0}")]
+    Certificate(String),
+    /// These filters of a query cannot be matched at its level.
+    #[error("cannot search by {}", .0.join(", "))]
+    UnsupportedFilters(Vec<String>),
     /// The file to store cannot be read.
     #[error("cannot read the file: {0}")]
     Io(#[from] io::Error),
@@ -31,6 +37,18 @@ impl Error {
             return None;
         };
         Some(status.get_details_error_info()?.reason)
+    }
+
+    /// Returns the cause if a TLS handshake has failed.
+    pub(crate) fn tls_failure(&self) -> Option<String> {
+        iter::successors(self.source(), |&error| error.source())
+            .find_map(|error| {
+                error
+                    .downcast_ref::<io::Error>()?
+                    .get_ref()?
+                    .downcast_ref::<rustls::Error>()
+            })
+            .map(ToString::to_string)
     }
 
     /// Returns whether the same request can succeed later.

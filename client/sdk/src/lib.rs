@@ -7,13 +7,20 @@
 #![doc = include_str!("../examples/round_trip.rs")]
 //! ```
 
+mod builder;
 mod client;
 mod error;
+mod find;
 mod nodes;
+mod retrieve;
+mod store;
 mod trust;
 
-pub use client::{Client, Retrieval};
+pub use builder::Builder;
+pub use client::Client;
 pub use error::Error;
-pub use nodes::Config;
+pub use find::{Attributes, Query};
 pub use pacsvault_api as api;
+pub use retrieve::{Instance, Selection};
+pub use store::Store;
 pub use trust::verify_receipt;

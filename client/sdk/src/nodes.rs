@@ -13,38 +13,22 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::{error::Error, trust::tls_config};
+use crate::{
+    builder::Builder,
+    error::Error,
+    trust::{client_chain, tls_config},
+};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// A call fails if its node has been silent for this long and then does not answer a ping within
-/// [`PING_TIMEOUT`]. A call has no deadline, because a file can have any size.
+/// A node is pinged if it has been silent for this long during a call.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
-const PING_TIMEOUT: Duration = Duration::from_secs(10);
-/// No attempt starts later than this after the first failure.
-const RETRY_WINDOW: Duration = Duration::from_secs(60);
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The settings of a [`Client`](crate::Client).
-#[derive(Clone, Default)]
-pub struct Config {
-    /// The addresses of some nodes, as `HOST:PORT`. List one in each site.
-    pub endpoints: Vec<String>,
-    /// The site in which the application runs. The client prefers its nodes.
-    pub site: Option<String>,
-    /// The cluster's CA certificates.
-    pub ca_pem: Vec<u8>,
-    /// A certificate with the role `gateway` or `operator`.
-    pub certificate_pem: Vec<u8>,
-    /// The private key of that certificate.
-    pub key_pem: Vec<u8>,
-}
-
 pub type Stub = DicomServiceClient<Channel>;
 
 pub struct Nodes {
-    pub config: Config,
+    pub config: Builder,
     tls: TlsConnector,
     state: Mutex<State>,
 }
@@ -59,15 +43,17 @@ struct State {
 #[derive(Default)]
 pub struct Retries {
     first_failure_at: Option<Instant>,
+    tls_failure_count: usize,
+    /// Whether the operation cannot be repeated.
+    pub is_final: bool,
 }
 
 impl Nodes {
-    pub fn new(config: Config) -> Result<Self, Error> {
+    pub fn new(config: Builder) -> Result<Self, Error> {
         if config.endpoints.is_empty() {
             return Err(Error::Config("there are no endpoints".to_owned()));
         }
-        let tls = tls_config(&config.ca_pem, &config.certificate_pem, &config.key_pem)
-            .map_err(|error| Error::Config(error.to_string()))?;
+        let tls = tls_config(&config).map_err(|error| Error::Certificate(error.to_string()))?;
         let state = State {
             stubs: Vec::new(),
             next_discovery_at: Instant::now(),
@@ -85,10 +71,9 @@ impl Nodes {
     pub async fn preferred(&self) -> (String, Stub) {
         let now = Instant::now();
         if self.state().next_discovery_at <= now {
-            self.state().next_discovery_at = now + CONNECT_TIMEOUT;
-            if let Ok(Ok(())) = timeout(CONNECT_TIMEOUT, self.discover()).await {
-                self.state().next_discovery_at = now + DISCOVERY_INTERVAL;
-            }
+            self.state().next_discovery_at = now + self.config.connect_timeout;
+            // After a failure, the known nodes remain in use.
+            let _ = timeout(self.config.connect_timeout, self.discover()).await;
         }
         self.state().stubs[0].clone()
     }
@@ -104,17 +89,33 @@ impl Nodes {
             .first_failure_at
             .get_or_insert_with(Instant::now)
             .elapsed();
-        if !error.is_transient() || failing_for > RETRY_WINDOW {
+        if !error.is_transient() {
             return Err(error);
         }
         self.state()
             .stubs
             .sort_by_key(|(other, _)| other == address);
+        if error.code().is_none() {
+            client_chain(&self.config).map_err(|error| Error::Certificate(error.to_string()))?;
+        }
+        // One node can have an expired certificate, so all of them are tried.
+        let tls_failure = error.tls_failure();
+        retries.tls_failure_count = tls_failure
+            .as_ref()
+            .map_or(0, |_| retries.tls_failure_count + 1);
+        if let Some(cause) = tls_failure
+            && retries.tls_failure_count >= self.state().stubs.len()
+        {
+            return Err(Error::Certificate(cause));
+        }
+        if retries.is_final || failing_for >= self.config.retry_timeout {
+            return Err(error);
+        }
         sleep((failing_for / 4).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX)).await;
         Ok(())
     }
 
-    async fn discover(&self) -> Result<(), Error> {
+    pub async fn discover(&self) -> Result<(), Error> {
         let stubs = self.state().stubs.clone();
         let requests = stubs.into_iter().map(|(address, mut stub)| {
             Box::pin(async move {
@@ -123,7 +124,14 @@ impl Nodes {
                     .map(|response| (address, response.into_inner().nodes))
             })
         });
-        let ((responder, nodes), _) = futures::future::select_ok(requests).await?;
+        let ((responder, nodes), _) =
+            futures::future::select_ok(requests)
+                .await
+                .map_err(|status| {
+                    let error = Error::from(status);
+                    error.tls_failure().map_or(error, Error::Certificate)
+                })?;
+        self.state().next_discovery_at = Instant::now() + DISCOVERY_INTERVAL;
         // The addresses that the nodes use among themselves may be unreachable from here.
         let (local, remote): (Vec<_>, Vec<_>) = nodes
             .into_iter()
@@ -158,9 +166,9 @@ impl Nodes {
             .ok()
             .filter(|endpoint| endpoint.uri().port().is_some())
             .ok_or_else(|| Error::Config(format!("{address:?} is not HOST:PORT")))?
-            .connect_timeout(CONNECT_TIMEOUT)
+            .connect_timeout(self.config.connect_timeout)
             .http2_keep_alive_interval(PING_INTERVAL)
-            .keep_alive_timeout(PING_TIMEOUT);
+            .keep_alive_timeout(self.config.keep_alive_timeout);
         let tls = self.tls.clone();
         let connector = tower::service_fn(move |_| {
             let tls = tls.clone();

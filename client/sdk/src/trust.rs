@@ -15,7 +15,7 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject};
 use webpki::{EndEntityCert, KeyUsage};
 
-use crate::error::Error;
+use crate::{builder::Builder, error::Error};
 
 const SIGNATURE_PREFIX: &[u8] = b"pacsvault receipt v1\0";
 
@@ -67,17 +67,28 @@ pub fn verify_receipt(signed_receipt: &[u8], ca_pem: &[u8]) -> Result<Receipt, E
     verify().map_err(|error| Error::Receipt(error.to_string()))
 }
 
-pub(crate) fn tls_config(
-    ca_pem: &[u8],
-    certificate_pem: &[u8],
-    key_pem: &[u8],
-) -> Result<ClientConfig, Failure> {
-    let chain = CertificateDer::pem_slice_iter(certificate_pem).collect::<Result<_, _>>()?;
+/// Checks that the nodes would accept the client's certificate now, and returns its chain. In TLS 1.3,
+/// their refusal is indistinguishable from a broken connection.
+pub(crate) fn client_chain(config: &Builder) -> Result<Vec<CertificateDer<'static>>, Failure> {
+    let chain: Vec<_> =
+        CertificateDer::pem_slice_iter(&config.certificate_pem).collect::<Result<_, _>>()?;
+    let (leaf, intermediates) = chain.split_first().ok_or("no client certificate")?;
+    let identity = Trust::new(&config.ca_pem)?.identify(leaf, intermediates, UnixTime::now());
+    identity.map_err(|error| {
+        format!("the client certificate has expired or belongs to another cluster: {error}")
+    })?;
+    Ok(chain)
+}
+
+pub(crate) fn tls_config(builder: &Builder) -> Result<ClientConfig, Failure> {
     let mut config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Trust::new(ca_pem)?))
-        .with_client_auth_cert(chain, PrivateKeyDer::from_pem_slice(key_pem)?)?;
+        .with_custom_certificate_verifier(Arc::new(Trust::new(&builder.ca_pem)?))
+        .with_client_auth_cert(
+            client_chain(builder)?,
+            PrivateKeyDer::from_pem_slice(&builder.key_pem)?,
+        )?;
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(config)
 }

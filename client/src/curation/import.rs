@@ -6,7 +6,7 @@ use pacsvault_dicom::{Attribute, Demographics, Patient, PatientId, attribute_val
 use pacsvault_model::{
     config::check_issuer, ids::Uid, limits::LIST_ROWS_MAX, study_view::assign_issuer,
 };
-use pacsvault_ports::peer::{ErrorCode, Find, FindLevel, Freshness, RequestError};
+use pacsvault_ports::peer::{ErrorCode, Find, FindLevel, RequestError};
 use serde_json::{Value, json};
 
 use super::{
@@ -198,18 +198,12 @@ async fn patients_with_id(client: &Client, id: &str) -> Result<Vec<Patient>, Req
         id: id.to_owned(),
         issuer: "*".to_owned(),
     };
-    let query = Find {
-        tenant: client.config().tenant.clone(),
-        level: FindLevel::Patient,
-        filters: any_issuer.to_attributes(),
-        fuzzy: false,
-        order: None,
-        skip_rows: 0,
-        page_token: Vec::new(),
-        page_size: LIST_ROWS_MAX,
-        count: false,
-        freshness: Freshness::Linearizable,
-    };
+    let query = Find::new(
+        &client.config().tenant,
+        FindLevel::Patient,
+        any_issuer.to_attributes(),
+        LIST_ROWS_MAX,
+    );
     Ok(client
         .search(query)
         .await?

@@ -1,6 +1,8 @@
 //! Parses the attributes of patients and studies, and formats patients for tables.
 
-use pacsvault_dicom::{Patient, PatientId, lookup_searchable_by_name, patient_label};
+use pacsvault_dicom::{
+    Patient, PatientId, Vr, lookup_searchable, lookup_searchable_by_name, patient_label, tags,
+};
 use pacsvault_imaging::identity::SeriesSummary;
 use pacsvault_model::{catalog::command::Attribute, wire::v1};
 use pacsvault_ports::peer::RequestError;
@@ -80,16 +82,38 @@ pub fn with_patients(mut row: Value, patients: &[v1::PatientSummary], is_json: b
     row
 }
 
-/// Formats a patient as `ID@ISSUER (NAME BIRTH_DATE SEX)`, without the parts that are unknown.
+/// Formats an attribute value for people, for example as `2024-03-01`, `CT+SR` or `Smith, John`.
+pub fn format_value(tag: u32, value: &str) -> String {
+    let format_group = |group: &str| {
+        let components = Vec::from_iter(group.split('^').filter(|part| !part.is_empty()));
+        match components.split_first()? {
+            (family_name, []) => Some((*family_name).to_owned()),
+            (family_name, others) => Some(format!("{family_name}, {}", others.join(" "))),
+        }
+    };
+    match lookup_searchable(tag).map(|attribute| attribute.vr) {
+        Some(Vr::Da) if value.len() == 8 && value.is_ascii() => {
+            format!("{}-{}-{}", &value[..4], &value[4..6], &value[6..])
+        }
+        Some(Vr::Pn) => Vec::from_iter(value.split('=').filter_map(format_group)).join(" = "),
+        _ => value.replace('\\', "+"),
+    }
+}
+
+/// Formats a patient as `ID@ISSUER (NAME · BIRTH_DATE · SEX)`, without the parts that are unknown.
 pub fn patient_text(patient: &v1::PatientSummary) -> String {
     let label = PatientId::parse(&patient.patient)
         .map_or_else(|| "no ID".to_owned(), |patient| patient.to_string());
-    let mut details = vec![&patient.name[..], &patient.birth_date, &patient.sex];
+    let mut details = vec![
+        format_value(tags::PATIENT_NAME, &patient.name),
+        format_value(tags::PATIENT_BIRTH_DATE, &patient.birth_date),
+        patient.sex.clone(),
+    ];
     details.retain(|detail| !detail.is_empty());
     if details.is_empty() {
         return label;
     }
-    format!("{label} ({})", details.join(" "))
+    format!("{label} ({})", details.join(" · "))
 }
 
 /// Returns one row for each of `demographics`, or a single row if there are none.

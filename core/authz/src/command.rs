@@ -388,10 +388,18 @@ fn governance_rule(command: &GovernanceCommand) -> CommandRule<'_> {
                 requirement: Internal,
             };
         }
-        // Only the holder of a session or a token knows its digest.
-        GovernanceCommand::EndSession(_) => {
+        // Only the holder of a session, a token or a link knows its digest or its secret.
+        GovernanceCommand::EndSession(_) | GovernanceCommand::RedeemSignIn { .. } => {
             return CommandRule {
                 roles: &[Role::Node, Role::Gateway, Role::Operator],
+                route: AnyNode,
+                requirement: Requirement::All(&[], Cluster),
+            };
+        }
+        // A command without a permission is not forwardable, so no node can create a link for an operator.
+        GovernanceCommand::CreateSignIn(_) => {
+            return CommandRule {
+                roles: &[Role::Operator],
                 route: AnyNode,
                 requirement: Requirement::All(&[], Cluster),
             };

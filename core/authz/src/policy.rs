@@ -185,13 +185,14 @@ pub fn decide(
         }
     }
     if let Some(person) = &requester.person {
-        require_grant(&person.subject, &person.groups, permission)?;
+        // Only an operator can have an unattended grant, so the session of a link can do what the key can.
+        let is_unattended = require_grant(&person.subject, &person.groups, permission)?;
         if let Some(application) = &person.application
             && !permission.is_granted_by(&application.roles)
         {
             return Err(Denial::NoScope(application.client_id.clone()));
         }
-        allows_destructive = person.has_recent_mfa;
+        allows_destructive = person.has_recent_mfa || is_unattended;
     }
     if permission.is_destructive() && !allows_destructive {
         Err(Denial::MfaRequired)

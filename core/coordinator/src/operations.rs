@@ -16,6 +16,7 @@ use std::{
     time::Duration,
 };
 
+use pacsvault_model::samples::Samples;
 use pacsvault_ports::{
     env::SharedEnv,
     peer::{Class, ErrorCode, RequestError},
@@ -66,6 +67,7 @@ struct History {
     steps: BTreeMap<u64, Duration>,
     next_step_id: u64,
     streak: Option<FailureStreak>,
+    successes: Samples,
 }
 
 /// The failures since the last success.
@@ -140,6 +142,14 @@ impl OperationTracker {
         total
     }
 
+    /// Returns the recent history of the successes of `operation`.
+    pub fn samples(&self, operation: Operation) -> Vec<u64> {
+        self.history(operation)
+            .successes
+            .until(self.env.now().0)
+            .amounts
+    }
+
     /// Records that `operation` failed, unless the caller caused the error. A front end calls this
     /// for a request that it rejects without involving the coordinator.
     pub fn record_error(&self, operation: Operation, error: &RequestError) {
@@ -150,6 +160,7 @@ impl OperationTracker {
 
     pub(crate) fn record_success(&self, operation: Operation, is_degraded: bool) {
         self.history(operation).streak = None;
+        self.history(operation).successes.add(self.env.now().0, 1);
         self.update(operation, |counts| {
             counts.succeeded += 1;
             counts.degraded += u64::from(is_degraded);

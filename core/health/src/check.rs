@@ -12,7 +12,7 @@ pub struct CheckSpec {
     pub ok_summary: &'static str,
     /// The consequence of a failure for clients or data.
     pub impact: &'static str,
-    /// The action that an operator should take first.
+    /// The action that an operator should take first, unless the finding names another.
     pub next_step: &'static str,
     /// The path of the runbook, relative to the repository root.
     pub runbook: &'static str,
@@ -73,7 +73,8 @@ checks! {
             has no recovery shares.",
         ok_summary: "No running process has an outdated or unreadable keyring.",
         impact: "Studies cannot be stored or read wherever their keys are missing.",
-        next_step: "Take the action in the finding.",
+        next_step: "Check that the named host reaches a node, from which it receives the keys within a \
+            minute. If it does not recover, restore its keyring.",
         runbook: "docs/runbooks/keyring-outdated.md",
     }
     Clocks {
@@ -116,7 +117,7 @@ checks! {
         ok_summary: "No running node reports a problem with object storage.",
         impact: "Shards in the bucket may be unavailable or lost, so the cluster tolerates fewer \
             failures.",
-        next_step: "Take the action in the finding, and check the status of the provider.",
+        next_step: "Check the status of the provider.",
         runbook: "docs/runbooks/object-storage.md",
     }
     Volumes {
@@ -136,8 +137,7 @@ checks! {
         ok_summary: "There is enough free space.",
         impact: "When the space runs out, writes miss their durability target or are \
             rejected.",
-        next_step: "Run `pacsvault storage capacity`, and add volumes or nodes to the site that this \
-            check names.",
+        next_step: "Add volumes or nodes to the named site.",
         runbook: "docs/runbooks/low-disk-space.md",
     }
     UnfinishedOperations {
@@ -176,8 +176,7 @@ checks! {
         ok_summary: "All registered gateways are ready.",
         impact: "Modalities and viewers that use the gateway may be unable to store or \
             retrieve studies.",
-        next_step: "Take the action in the finding, or request /readyz from the gateway for the \
-            cause. If the gateway no longer exists, run `pacsvault gateway forget`.",
+        next_step: "Check the log of the named gateway.",
         runbook: "docs/runbooks/gateway-unavailable.md",
     }
     DataAvailability {
@@ -206,8 +205,7 @@ checks! {
             their profile.",
         ok_summary: "Stored data and new writes meet their durability target.",
         impact: "The affected studies tolerate fewer failures than their profile requires.",
-        next_step: "Restore the unavailable nodes, volumes or links, and follow the repair \
-            with `pacsvault storage repair status`.",
+        next_step: "Restore the unavailable nodes, volumes or links, and wait for repair to finish.",
         runbook: "docs/runbooks/degraded-data.md",
     }
     Repair {
@@ -216,7 +214,7 @@ checks! {
             data is below its durability target.",
         ok_summary: "No necessary repair is blocked.",
         impact: "Lost redundancy is not being restored.",
-        next_step: "Run `pacsvault storage repair status`, and remove the cause that it reports.",
+        next_step: "Remove the cause, and repair continues automatically.",
         runbook: "docs/runbooks/repair-stalled.md",
     }
     SiteWrites {
@@ -225,8 +223,7 @@ checks! {
             all of its recent writes failed.",
         ok_summary: "Every site can store.",
         impact: "Images that are sent to the site are rejected.",
-        next_step: "Fix the cause that the other checks report. Until then, send images to \
-            another site.",
+        next_step: "Send images to another site, and check the logs of the gateways in the named one.",
         runbook: "docs/runbooks/site-cannot-serve.md",
     }
     SiteReads {
@@ -235,8 +232,8 @@ checks! {
             recent reads failed.",
         ok_summary: "Every site can read.",
         impact: "Studies cannot be retrieved in the site.",
-        next_step: "Fix the cause that the other checks report. Until then, retrieve studies \
-            from another site.",
+        next_step: "Retrieve studies from another site, and check the logs of the gateways in the named \
+            one.",
         runbook: "docs/runbooks/site-cannot-serve.md",
     }
     ClientRequests {
@@ -264,7 +261,7 @@ checks! {
         description: "Fails if a node or gateway has a warning that no other check covers.",
         ok_summary: "No running process has any other warning.",
         impact: "The impact depends on the warning.",
-        next_step: "Take the action in the finding, or run `pacsvault explain` with its code.",
+        next_step: "Run `pacsvault explain` with the code of the warning.",
         runbook: "docs/runbooks/node-warning.md",
     }
 }

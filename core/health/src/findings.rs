@@ -13,27 +13,45 @@ const TEXT_CHARS_MAX: usize = 400;
 
 /// The findings of one check. The most severe one becomes its summary.
 #[derive(Debug, Default)]
-pub(crate) struct Findings(Vec<(HealthStatus, String)>);
+pub(crate) struct Findings(Vec<Finding>);
+
+#[derive(Debug)]
+pub(crate) struct Finding {
+    status: HealthStatus,
+    text: String,
+    next_step: Option<String>,
+}
+
+impl Finding {
+    /// Replaces the default next step of the check.
+    pub fn advise(&mut self, next_step: impl AsRef<str>) {
+        self.next_step = Some(sentence(&bounded(next_step.as_ref())));
+    }
+}
 
 impl Findings {
     /// Adds a finding. A finding with the status `Ok` qualifies the result without failing it.
-    pub fn add(&mut self, status: HealthStatus, text: impl AsRef<str>) {
-        let finding = (status, bounded(text.as_ref()));
-        if !self.0.contains(&finding) {
-            self.0.push(finding);
-        }
+    pub fn add(&mut self, status: HealthStatus, text: impl AsRef<str>) -> &mut Finding {
+        let text = bounded(text.as_ref());
+        self.0
+            .retain(|other| other.status != status || other.text != text);
+        self.0.push_mut(Finding {
+            status,
+            text,
+            next_step: None,
+        })
     }
 
     pub fn unknown(&mut self, text: impl AsRef<str>) {
         self.add(HealthStatus::Unknown, text);
     }
 
-    pub fn warning(&mut self, text: impl AsRef<str>) {
-        self.add(HealthStatus::Warning, text);
+    pub fn warning(&mut self, text: impl AsRef<str>) -> &mut Finding {
+        self.add(HealthStatus::Warning, text)
     }
 
-    pub fn critical(&mut self, text: impl AsRef<str>) {
-        self.add(HealthStatus::Critical, text);
+    pub fn critical(&mut self, text: impl AsRef<str>) -> &mut Finding {
+        self.add(HealthStatus::Critical, text)
     }
 
     /// Adds a finding that does not fail the check if `is_expected` during a maintenance window.
@@ -42,20 +60,26 @@ impl Findings {
         is_expected: bool,
         status: HealthStatus,
         text: impl AsRef<str>,
-    ) {
+    ) -> &mut Finding {
         if is_expected {
             let text = format!("expected during maintenance: {}", text.as_ref());
-            self.add(HealthStatus::Ok, text);
+            self.add(HealthStatus::Ok, text)
         } else {
-            self.add(status, text);
+            self.add(status, text)
         }
     }
 
     /// Marks the failed findings so far as expected, unless they are more severe than `limit`.
     pub fn expect_up_to(&mut self, limit: HealthStatus) {
-        for (status, text) in std::mem::take(&mut self.0) {
+        for Finding {
+            status,
+            text,
+            next_step,
+        } in std::mem::take(&mut self.0)
+        {
             let is_expected = status != HealthStatus::Ok && status <= limit;
-            self.add_unless_expected(is_expected, status, text);
+            self.add_unless_expected(is_expected, status, text)
+                .next_step = next_step;
         }
     }
 
@@ -85,15 +109,26 @@ impl Findings {
 
     pub fn into_result(mut self, check: Check) -> v1::HealthCheck {
         let spec = check.spec();
-        self.0.sort_by_key(|(status, _)| Reverse(*status));
-        let status = self
-            .0
-            .first()
-            .map_or(HealthStatus::Ok, |(status, _)| *status);
-        let mut sentences = self.0.iter().map(|(_, text)| sentence(text));
-        let summary = sentences
-            .next()
-            .unwrap_or_else(|| spec.ok_summary.to_owned());
+        self.0.sort_by_key(|finding| Reverse(finding.status));
+        let first = self.0.first();
+        let status = first.map_or(HealthStatus::Ok, |finding| finding.status);
+        let summary = first.map_or_else(
+            || spec.ok_summary.to_owned(),
+            |finding| sentence(&finding.text),
+        );
+        let own_step = first.and_then(|finding| finding.next_step.as_deref());
+        let mut sentences = self.0.iter().skip(1).map(|finding| {
+            match finding
+                .next_step
+                .as_deref()
+                .filter(|step| Some(*step) != own_step)
+            {
+                Some(step) if finding.status >= HealthStatus::Warning => {
+                    format!("{} {step}", sentence(&finding.text))
+                }
+                Some(_) | None => sentence(&finding.text),
+            }
+        });
         let mut details: Vec<String> = sentences.by_ref().take(DETAILS_MAX).collect();
         let omitted_count = sentences.len();
         if omitted_count > 0 {
@@ -108,7 +143,9 @@ impl Findings {
                 "Resolve the other failed checks first. If a process has just started, retry in a \
                  few seconds.",
             ),
-            HealthStatus::Warning | HealthStatus::Critical => (spec.impact, spec.next_step),
+            HealthStatus::Warning | HealthStatus::Critical => {
+                (spec.impact, own_step.unwrap_or(spec.next_step))
+            }
         };
         v1::HealthCheck {
             name: spec.name.to_owned(),
@@ -118,6 +155,7 @@ impl Findings {
             impact: impact.to_owned(),
             next_step: next_step.to_owned(),
             runbook: spec.runbook.to_owned(),
+            caused_by: String::new(),
         }
     }
 }
@@ -140,7 +178,7 @@ pub(crate) fn bounded(text: &str) -> String {
 }
 
 /// Capitalizes `text` and ends it with a period. A finding must therefore not start with a name.
-fn sentence(text: &str) -> String {
+pub(crate) fn sentence(text: &str) -> String {
     let mut result = text.to_owned();
     if let Some(initial) = result.get_mut(..1) {
         initial.make_ascii_uppercase();

@@ -16,6 +16,7 @@
 mod check;
 mod checks;
 mod evidence;
+mod explanation;
 mod findings;
 pub mod gateway;
 mod probe;

@@ -440,6 +440,9 @@ fn operation_evidence(coordinator: &Coordinator, operation: Operation) -> v1::Op
         failed: counts.failed,
         degraded: counts.degraded,
         stuck: counts.stuck,
+        history: Some(v1::Samples {
+            amounts: coordinator.operations().samples(operation),
+        }),
         last_error_code: counts
             .last_error
             .map(|code| code.to_string())

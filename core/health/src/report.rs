@@ -1,9 +1,8 @@
 //! Runs every check and assembles the report.
 
-use std::cmp::Reverse;
-
 use pacsvault_model::{
     ids::Date,
+    samples,
     wire::v1::{self, HealthStatus},
 };
 use pacsvault_ports::peer::RequestError;
@@ -14,6 +13,7 @@ use crate::{
         capacity, consensus, data, gateways, keyrings, links, nodes, requests, site_loss, sites,
         unfinished, warnings,
     },
+    explanation,
     findings::Findings,
 };
 
@@ -24,6 +24,12 @@ const UNREACHABLE_NEXT_STEP: &str = "Check the endpoints, the certificate and th
 
 /// Evaluates every check.
 pub fn evaluate(evidence: &ClusterEvidence) -> v1::HealthReport {
+    let history = |operations: fn(&v1::ProcessEvidence) -> &Option<v1::OperationEvidence>| {
+        let processes = evidence.processes();
+        samples::sum(
+            processes.filter_map(|process| operations(process.evidence).as_ref()?.history.as_ref()),
+        )
+    };
     let mut report = v1::HealthReport {
         evaluated_by: evidence.evaluated_by.clone(),
         sites: sites::serving_sites(evidence),
@@ -33,6 +39,14 @@ pub fn evaluate(evidence: &ClusterEvidence) -> v1::HealthReport {
                 .iter()
                 .map(|window| format!("{} until {}", window.target, Date(window.until))),
         ),
+        work_items: warnings::work_items(evidence),
+        stores: Some(history(|process| &process.stores)),
+        reads: Some(history(|process| &process.reads)),
+        repaired_bytes: Some(samples::sum(
+            evidence
+                .data()
+                .and_then(|data| data.repaired_bytes.as_ref()),
+        )),
         ..v1::HealthReport::default()
     };
     for &check in Check::ALL {
@@ -41,7 +55,7 @@ pub fn evaluate(evidence: &ClusterEvidence) -> v1::HealthReport {
         run_check(check, evidence, &mut findings, &mut report);
         report.checks.push(findings.into_result(check));
     }
-    finish(report)
+    finish(report, Some(evidence))
 }
 
 /// Returns the report for a cluster in which no node can evaluate the checks.
@@ -64,7 +78,7 @@ pub fn unreachable_report(error: &RequestError) -> v1::HealthReport {
         }
         report.checks.push(result);
     }
-    finish(report)
+    finish(report, None)
 }
 
 /// Adds the findings of `check` that do not come from warnings, and fills in its part of `report`.
@@ -111,16 +125,10 @@ fn run_check(
     }
 }
 
-/// Orders the checks and sets the overall status. `report.checks` must be in declaration order.
-fn finish(mut report: v1::HealthReport) -> v1::HealthReport {
-    // An effect is often more severe than its cause, but the cause is what an operator must fix.
-    let mut checks = Vec::from_iter(Check::ALL.iter().zip(report.checks));
-    checks.sort_by_key(|(check, result)| {
-        let status = result.status();
-        let is_failed_cause = status >= HealthStatus::Warning && **check < Check::DataAvailability;
-        Reverse((is_failed_cause, status))
-    });
-    report.checks = checks.into_iter().map(|(_, result)| result).collect();
+/// Orders the checks, and sets the overall status and the headline. `report.checks` must be in declaration
+/// order.
+fn finish(mut report: v1::HealthReport, evidence: Option<&ClusterEvidence>) -> v1::HealthReport {
+    explanation::group_by_cause(&mut report, evidence);
     let status = match report.checks.iter().map(v1::HealthCheck::status).max() {
         Some(status @ (HealthStatus::Ok | HealthStatus::Critical)) => status,
         Some(HealthStatus::Unspecified | HealthStatus::Unknown | HealthStatus::Warning) | None => {
@@ -128,5 +136,6 @@ fn finish(mut report: v1::HealthReport) -> v1::HealthReport {
         }
     };
     report.set_status(status);
+    report.headline = Some(explanation::headline(&report, evidence));
     report
 }

@@ -279,6 +279,15 @@ impl ErrorCode {
     pub const fn is_unreadable(self) -> bool {
         matches!(self, Self::ShardsMissing | Self::DecryptionFailed)
     }
+
+    /// Returns whether a warning belongs on the PACS administrator's work list. It concerns a peer, a job
+    /// or the trash, and says nothing about the health of the storage.
+    pub const fn is_work_item(self) -> bool {
+        matches!(
+            self,
+            Self::PeerFailing | Self::JobIncomplete | Self::TrashNearlyFull
+        )
+    }
 }
 
 impl fmt::Display for ErrorCode {

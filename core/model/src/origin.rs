@@ -24,6 +24,11 @@ pub const ON_BEHALF_OF_BYTES_MAX: usize = 255;
 /// The prefix of subjects that identify users.
 pub const USER_PREFIX: &str = "user/";
 
+/// Returns whether [`Origin::on_behalf_of`] can name `subject` only after its token has been verified.
+pub fn is_person(subject: &str) -> bool {
+    subject.starts_with(USER_PREFIX) || subject.starts_with("operator/")
+}
+
 /// The identity that a client certificate authenticates.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Principal {
@@ -120,7 +125,7 @@ pub struct Origin {
     /// The user or system on whose behalf the principal acts, or an empty string if it acts for
     /// itself.
     ///
-    /// A value of the form `user/NAME` requires a verified token. Any other value is a claim by the
+    /// A [person](is_person) requires a verified token. Any other value is a claim by the
     /// principal, which the cluster does not verify. The length is at most
     /// [`ON_BEHALF_OF_BYTES_MAX`] bytes.
     pub on_behalf_of: String,
@@ -176,7 +181,7 @@ impl Origin {
     /// Returns the authenticated subject: the user if there is one, and otherwise the certificate's
     /// principal.
     pub fn authenticated_subject(&self) -> String {
-        if self.on_behalf_of.starts_with(USER_PREFIX) {
+        if is_person(&self.on_behalf_of) {
             self.on_behalf_of.clone()
         } else {
             self.principal.to_string()

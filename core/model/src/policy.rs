@@ -91,7 +91,7 @@ const RETENTION_YEARS_MAX: u32 = 150;
 /// The identity of a user, taken from a verified token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Person {
-    /// The subject, in the form `user/NAME`.
+    /// The subject: `user/NAME`, or `operator/NAME` for the session of a sign-in link.
     pub subject: String,
     /// The user's groups, each in the form `group/NAME`.
     pub groups: Vec<String>,

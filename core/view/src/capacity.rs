@@ -27,6 +27,7 @@ pub fn json(report: &v1::CapacityReport) -> Value {
     });
     let usage = report.usage.unwrap_or_default();
     json!({
+        "studies": usage.studies,
         "logical_bytes": usage.logical_bytes,
         "compressed_bytes": usage.compressed_bytes,
         "stored_bytes": usage.stored_bytes,

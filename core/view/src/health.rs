@@ -4,8 +4,12 @@
 //!
 //! - A status that is missing, or that this version does not know, is never presented as OK.
 
-use pacsvault_model::wire::v1::{
-    GatewayHealth, HealthCheck, HealthReport, HealthStatus, LinkHealth, SiteHealth,
+use pacsvault_model::{
+    samples::PERIOD_S,
+    wire::v1::{
+        GatewayHealth, HealthCheck, HealthReport, HealthStatus, LinkHealth, Samples, SiteHealth,
+        Warning,
+    },
 };
 use serde_json::{Value, json};
 
@@ -51,8 +55,22 @@ impl<'a> Problems<'a> {
 
 /// Returns the output of `pacsvault health --json`.
 pub fn json(report: &HealthReport) -> Value {
+    let headline = report.headline.clone().unwrap_or_default();
+    let work_item =
+        |item: &Warning| json!({"code": item.code, "message": item.message, "action": item.action});
+    let amounts = |samples: &Option<Samples>| samples.clone().unwrap_or_default().amounts;
     json!({
         "status": status_name(report.status()),
+        "cause": headline.cause,
+        "effect": headline.effect,
+        "next_step": non_empty(&headline.next_step),
+        "work_items": Value::from_iter(report.work_items.iter().map(work_item)),
+        "activity": {
+            "period_s": PERIOD_S,
+            "stores": amounts(&report.stores),
+            "reads": amounts(&report.reads),
+            "repaired_bytes": amounts(&report.repaired_bytes),
+        },
         "evaluated_by": non_empty(&report.evaluated_by),
         "maintenance": report.maintenance,
         "survives_site_loss": report.survives_site_loss,
@@ -80,6 +98,7 @@ fn check_json(check: &HealthCheck) -> Value {
         "impact": non_empty(&check.impact),
         "next_step": non_empty(&check.next_step),
         "runbook": check.runbook,
+        "caused_by": non_empty(&check.caused_by),
     })
 }
 

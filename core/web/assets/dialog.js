@@ -2,6 +2,7 @@
 //
 // Invariant: a change is confirmed only with the digest of the plan that is on screen.
 
+import { account } from "./account.js";
 import { byId, h, render } from "./dom.js";
 import { post } from "./http.js";
 import { renderRows } from "./table.js";
@@ -130,7 +131,7 @@ function renderField({ name, label, type = "text", value, hint, options, require
     return h("fieldset", null, h("legend", null, label), options.map(renderOption));
   }
   const control = options
-    ? h("select", { name, required }, options.map(([option, text]) => h("option", { value: option }, text)))
+    ? h("select", { name, required }, options.map(([option, text]) => h("option", { value: option, defaultSelected: option === value }, text)))
     : h(type === "textarea" ? type : "input", { name, required, defaultValue: value, autocomplete: "off", ...(type !== "textarea" && { type }) });
   return h("label", null, label, control, note);
 }
@@ -163,6 +164,9 @@ function renderResult({ message, details, link, code }, follow) {
 
 function renderError(error) {
   const stepUp = h("a", { id: "step-up", href: "/sign-in/oidc?mfa", target: "_blank" }, "Verify your identity");
+  if (error.needsMfa && !account.has_provider) {
+    error = { message: "This change needs the sign-in link of an operator whose grant allows it without multi-factor authentication." };
+  }
   const content = error.needsMfa
     ? ["This change needs a personal account and recent multi-factor authentication. ", stepUp, ", and then confirm again."]
     : error.message;

@@ -5,6 +5,7 @@
 // a slash belongs to the Studies page, which manages its own elements.
 
 import { account, can, loadAccount, watchSession } from "./account.js";
+import { showDevPanel } from "./cluster/dev.js";
 import { renderStaleBanner } from "./cluster/health.js";
 import { CLUSTER_PAGES } from "./cluster/index.js";
 import { closeDialog, renderAction } from "./dialog.js";
@@ -60,6 +61,7 @@ function renderHeader(path) {
   const sections = Object.entries(SECTIONS).filter(([, pages]) => offeredPaths(pages).length);
   const siblings = offeredPaths(sections.find(([, pages]) => path in pages)?.[1] ?? {});
   const userName = account.subject.match(/^user\/(.*)/)?.[1];
+  const isAnonymous = account.subject.endsWith("/anonymous");
   const emergency = () => ({
     path: "/api/emergency",
     intro: "You get access to one patient for one hour. Your name and reason are recorded, and operators see a warning.",
@@ -84,8 +86,10 @@ function renderHeader(path) {
         { method: "post", action: "/sign-out" },
         h("span.quiet", { id: "who" }, userName ?? account.subject),
         can("emergency") && renderAction("Emergency access", emergency),
-        !userName && account.has_provider && h("a", { href: "/sign-in/oidc", onClick: savePendingLink }, "Sign in"),
-        !account.subject.endsWith("/anonymous") && h("button", { id: "sign-out" }, "Sign out"),
+        !userName &&
+          (account.has_provider || isAnonymous) &&
+          h("a", { href: account.has_provider ? "/sign-in/oidc" : "/sign-in", onClick: savePendingLink }, "Sign in"),
+        !isAnonymous && h("button", { id: "sign-out" }, "Sign out"),
       ),
     ),
     siblings.length > 1 &&
@@ -110,6 +114,8 @@ async function refreshPage() {
   clearTimeout(refreshTimer);
   const refreshId = ++latestRefreshId;
   let delaySeconds;
+  // Without a quorum, the account cannot be loaded, and so there is no navigation.
+  showDevPanel(location.hash === "#/topology" || (!account.subject && byId("trouble").textContent !== ""));
   try {
     if (!account.subject) await loadAccount();
     // The roles and the destinations may have changed.

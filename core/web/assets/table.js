@@ -17,7 +17,7 @@ export function renderValue(field, value) {
   if (value === null || value === undefined || value === "") return "–";
   if (Array.isArray(value)) return value.join(", ") || "–";
   if (field === "time" || field.endsWith("_at")) return renderTime(value);
-  if (field.endsWith("_date")) return formatDate(value);
+  if (field.endsWith("_date")) return h("time", null, formatDate(value));
   if (field === "study") return h("code", null, value);
   return field === "name" ? value.replace(/\^+$/, "").replace("^", ", ").replaceAll("^", " ") : value;
 }

@@ -34,13 +34,15 @@ export function formatCount(number, noun) {
 }
 
 /** Formats a cluster timestamp in the browser's time zone. The date is omitted if it is today. */
-export function renderTime(text) {
+export function formatTimestamp(text) {
   const date = new Date(text);
   const isToday = date.toDateString() === new Date().toDateString();
   const clock = date.toLocaleTimeString("en-GB");
   const day = date.toLocaleDateString("en-GB", { day: "numeric", month: "short", year: "numeric" });
-  return h("time", { datetime: text, title: text }, isToday ? clock : `${day}, ${clock}`);
+  return isToday ? clock : `${day}, ${clock}`;
 }
+
+export const renderTime = (text) => h("time", { datetime: text, title: text }, formatTimestamp(text));
 
 /** Formats a fraction as a percentage. A partial value is never rounded to 0 or 100. */
 export function formatPercent(part, total) {

@@ -104,6 +104,15 @@ impl Backend {
         }
     }
 
+    pub(crate) async fn redeem_link(
+        &self,
+        secret: [u8; 32],
+        session: Digest,
+    ) -> Result<(), RequestError> {
+        let command = GovernanceCommand::RedeemSignIn { secret, session };
+        check_outcomes(&self.coordinator.propose(vec![command.into()]).await?)
+    }
+
     pub(crate) async fn layout(&self) -> Result<Arc<Layout>, RequestError> {
         self.request(Freshness::AtLeast(LogIndex(0))).await
     }

@@ -23,7 +23,7 @@ use hyper::body::{Frame, SizeHint};
 use pacsvault_authz::{GrantScope, Permission, policy::grants_allow};
 use pacsvault_model::{
     ids::{Digest, Tenant},
-    policy::token_digest,
+    sign_in::parse_secret,
     wire::v1,
 };
 use pacsvault_ports::{peer::RequestError, trace_context::TraceContext};
@@ -37,7 +37,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::{
-    assets::page_with_error,
+    assets::{self, page_with_error},
     backend::{Backend, Host},
     response::{error_response, json_response, status_of},
 };
@@ -68,9 +68,11 @@ pub struct Application {
     pub backend: Arc<Backend>,
 }
 
-/// Returns whether `path` is served without authentication.
+/// Returns whether `path` is served without authentication by the cluster.
 pub fn is_public(path: &str) -> bool {
-    path.starts_with("/sign-") || path.starts_with("/assets/")
+    ["/sign-", "/assets/", "/dev/"]
+        .iter()
+        .any(|prefix| path.starts_with(prefix))
 }
 
 impl Application {
@@ -105,7 +107,10 @@ impl Application {
                     let cookies = error
                         .is_denial()
                         .then(|| authenticator.sign_out(web_request).cookies);
-                    let response = if is_page {
+                    let response = if is_page && !error.is_denial() {
+                        // The page is static, and keeps trying until the cluster responds.
+                        assets::page("index.html")
+                    } else if is_page {
                         sign_in_page(status_of(&error), &error.message)
                     } else {
                         json_response(Err(error))
@@ -197,7 +202,10 @@ pub async fn respond_in_context(
 
 pub(crate) fn routes() -> Router<Arc<Application>> {
     Router::new()
-        .route("/sign-in", post(sign_in_with_token))
+        .route(
+            "/sign-in",
+            get(async || sign_in_page(StatusCode::OK, "")).post(sign_in_with_token),
+        )
         .route(OIDC_PATH, get(sign_in_with_oidc))
         .route("/sign-in/refresh", post(refresh))
         .route(
@@ -218,10 +226,18 @@ async fn sign_in_with_token(
     Extension(request): Extension<WebRequest>,
     Form(form): Form<SignInForm>,
 ) -> Response {
+    let authenticator = &application.authenticator;
+    let Some(secret) = parse_secret(&form.token) else {
+        return sign_in_response(authenticator.sign_in(&request, &form.token, wall_now()));
+    };
+    let backend = application.backend.clone();
+    let trace = TraceContext::current().with_actor(Some(request.unidentified_actor()));
+    let redeem =
+        move |session| trace.attach(async move { backend.redeem_link(secret, session).await });
     sign_in_response(
-        application
-            .authenticator
-            .sign_in(&request, &form.token, wall_now()),
+        authenticator
+            .sign_in_with_link(&request, redeem, wall_now())
+            .await,
     )
 }
 
@@ -281,10 +297,10 @@ async fn sign_out(
 ) -> Response {
     let SignOut {
         cookies,
-        session,
+        digests,
         tokens,
     } = application.authenticator.sign_out(&request);
-    let Some(url) = end_everywhere(application, session, tokens).await else {
+    let Some(url) = end_everywhere(application, digests, tokens).await else {
         return with_cookies(cookies, Redirect::to("/"));
     };
     // The Content Security Policy forbids redirecting a form to another origin.
@@ -295,11 +311,10 @@ async fn sign_out(
 /// Revokes a session and its tokens. Returns the URL that ends the session at the provider, if any.
 async fn end_everywhere(
     application: Arc<Application>,
-    session: Option<Digest>,
+    digests: Vec<Digest>,
     tokens: Option<Tokens>,
 ) -> Option<String> {
-    let mut digests = vec![session?];
-    digests.extend(tokens.as_ref().map(|tokens| token_digest(&tokens.id_token)));
+    digests.first()?;
     let backend = application.backend.clone();
     let revocation = tokio::spawn(async move {
         backend.end_sessions(digests).await.inspect_err(|error| {

@@ -17,7 +17,8 @@ use pacsvault_dicom::{
 use pacsvault_model::study_view::REVIEW_NOTICE;
 use pacsvault_model::{catalog::command::Attribute, ids::ObjectKey};
 use pacsvault_net::budget::Reservation;
-use pacsvault_ports::peer::{Class, ErrorCode, FindLevel, RequestError};
+use pacsvault_ports::peer::{Class, ErrorCode, Find, FindLevel, RequestError};
+use pacsvault_web::response::Json;
 use serde_json::{Map, Value, json};
 
 use super::{
@@ -30,7 +31,7 @@ use super::{
     url::{instance_url, parse_query},
 };
 use crate::{
-    gateway::{attribute_value, search_request},
+    gateway::attribute_value,
     listing,
     search::{Search, has_open_conflict},
 };
@@ -91,6 +92,28 @@ pub async fn instances(
     .await
 }
 
+/// Returns the number of studies that a search finds.
+pub async fn count(
+    State(state): State<WebState>,
+    RawQuery(query): RawQuery,
+) -> Result<Json, HttpError> {
+    let parameters = SearchParameters::parse(
+        &HashMap::new(),
+        &parse_query(query.as_deref()),
+        FindLevel::Study,
+    )?;
+    let mut request = Find::new(
+        state.gateway.tenant(),
+        FindLevel::Study,
+        parameters.filters,
+        1,
+    );
+    request.fuzzy = parameters.fuzzy;
+    request.count = true;
+    let (page, _memory) = listing::search(&state.gateway.client, request).await?;
+    Ok(Json(json!({"count": page.total})))
+}
+
 /// Returns whether the client prefers XML to JSON.
 ///
 /// # Errors
@@ -142,7 +165,7 @@ async fn read_extra_attributes(
                 })
                 .cloned()
                 .collect();
-            let query = search_request(&tenant, FindLevel::Instance, filters, 1);
+            let query = Find::new(&tenant, FindLevel::Instance, filters, 1);
             let mut search = Search::new(&gateway.client, query);
             let (rows, _memory) = search.next_page().await?;
             rows.into_iter().next().unwrap_or_default()
@@ -199,7 +222,7 @@ async fn run_search(
     let parameters = SearchParameters::parse(path, &query, level)?;
     let limit = parameters.limit;
     let tenant = state.gateway.tenant().clone();
-    let mut request = search_request(&tenant, level, parameters.filters, limit.max(1));
+    let mut request = Find::new(&tenant, level, parameters.filters, limit.max(1));
     request.fuzzy = parameters.fuzzy;
     request.order = parameters.order;
     request.skip_rows = parameters.offset;
@@ -216,6 +239,9 @@ async fn run_search(
         has_more = rows.len() + page.len() > limit;
         page.truncate(limit - rows.len());
         has_conflict |= has_open_conflict(&page);
+        for row in &mut page {
+            row.retain(|attribute| parameters.includes_arrival || attribute.tag != tags::ARRIVAL);
+        }
         for batch in page.chunks(INCLUDE_FIELD_CONCURRENCY) {
             let extras = try_join_all(
                 batch
@@ -354,7 +380,7 @@ pub fn row_to_json(row: &[Attribute], level: FindLevel, base: &str) -> Map<Strin
             .filter(|attribute| !ITEM_TAGS.contains(&attribute.tag))
             .map(dicom_json::attribute),
     );
-    for tag in [tags::STUDY_LABELS, tags::OPEN_CONFLICTS] {
+    for tag in [tags::STUDY_LABELS, tags::OPEN_CONFLICTS, tags::ARRIVAL] {
         let values = attribute_value(row, tag);
         if values.is_empty() {
             continue;

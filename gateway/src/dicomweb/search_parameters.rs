@@ -49,6 +49,8 @@ pub struct SearchParameters {
     pub indexed_tags: BTreeSet<u32>,
     /// The requested attributes that must be read from an instance.
     pub extra_tags: BTreeSet<u32>,
+    /// Whether the time of arrival is requested by name. It is not a part of the study.
+    pub includes_arrival: bool,
     /// The names of unsupported parameters, in a form that is safe for a `Warning` header.
     pub ignored_names: Vec<String>,
 }
@@ -141,6 +143,7 @@ impl SearchParameters {
                 | tags::OPEN_CONFLICTS
                 | tags::STUDY_LABELS_CREATOR,
             ) => {}
+            Some(tags::ARRIVAL) => self.includes_arrival = true,
             // The index contains only some attributes of this sequence.
             Some(tag) if tag != tags::REQUEST_ATTRIBUTES_SEQUENCE && is_returned(tag, level) => {
                 self.indexed_tags.insert(tag);

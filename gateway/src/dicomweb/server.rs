@@ -102,6 +102,7 @@ fn routes() -> Router<WebState> {
             "/api/studies/{study}/series/{series}/download",
             get(download::handler),
         )
+        .route("/api/studies/count", get(search::count))
         .route("/api/keywords", get(pages::keywords))
         .route("/api/feed", get(feed::read))
 }

@@ -20,7 +20,6 @@ use super::{
     repository_query::{self, InvalidPaging, Paging},
 };
 use crate::{
-    gateway::search_request,
     isolation::{STALE_NOTICE, Staleness},
     search::{Search, has_open_conflict},
 };
@@ -128,7 +127,7 @@ impl FindService {
             .then(|| Paging::extract(&mut identifier, level));
         let mut keys = RequestKeys::parse(&identifier, level);
         let filters = std::mem::take(&mut keys.filters);
-        let mut query = search_request(&self.peer.tenant, level, filters, PAGE_ROWS);
+        let mut query = Find::new(&self.peer.tenant, level, filters, PAGE_ROWS);
         query.fuzzy = options.has_fuzzy_names;
         if options.combines_date_and_time {
             combine_dates_and_times(&mut query.filters);

@@ -45,7 +45,7 @@ use pacsvault_model::{
     study_view::REVIEW_NOTICE,
 };
 use pacsvault_net::budget::{self, Reservation};
-use pacsvault_ports::peer::{Class, ErrorCode, FindLevel, RequestError};
+use pacsvault_ports::peer::{Class, ErrorCode, Find, FindLevel, RequestError};
 use tokio::time::timeout;
 
 use super::{
@@ -56,7 +56,7 @@ use super::{
 use crate::{
     activity::RemoteSystem,
     convert,
-    gateway::{Gateway, attribute_value, search_request},
+    gateway::{Gateway, attribute_value},
     isolation::{STALE_NOTICE, Staleness},
     listing::{self, Intent, Selection},
     retrieval::{Opened, Priority, Retrieval},
@@ -395,7 +395,7 @@ impl RetrieveService {
         } else {
             FindLevel::Study
         };
-        let query = search_request(&self.peer.tenant, search_level, filters, 1_000);
+        let query = Find::new(&self.peer.tenant, search_level, filters, 1_000);
         let mut search = Search::new(&self.gateway.client, query);
         while search.has_more() {
             let (rows, memory) = search.next_page().await?;

@@ -31,6 +31,7 @@ mod tests;
 mod web;
 
 pub use archive::{RemoteArchive, Sender};
+pub use dimse::receiver::DiscardingReceiver;
 pub use error::{RemoteError, Status};
 pub use file::{Format, Stored};
 pub use query::{Matches, Query, Row, Scope};

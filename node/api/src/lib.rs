@@ -2,6 +2,7 @@
 //! are in [`pacsvault_imaging`], and the node's guard authorizes and audits the requests that they make
 //! for the caller.
 
+mod find;
 mod retrieve;
 
 use std::sync::Arc;
@@ -16,7 +17,6 @@ use pacsvault_api::{
     store_request::Part,
 };
 use pacsvault_coordinator::{Coordinator, isolation::quorum_required};
-use pacsvault_dicom::{Attribute, lookup_searchable, lookup_searchable_by_name};
 use pacsvault_imaging::{
     accept::{self, Hold, StoreOptions},
     commitment::{self, Reference},
@@ -24,10 +24,10 @@ use pacsvault_imaging::{
 };
 use pacsvault_model::{
     config::{ClusterConfig, Right, check_issuer},
-    ids::{Digest, ObjectKey, Tenant},
+    ids::{ObjectKey, Tenant},
     layout::NodeState,
     limits::MESSAGE_BYTES_MAX,
-    wire::{InvalidField, parse, parse_fixed, parse_optional_text, parse_text, v1},
+    wire::{InvalidField, parse, parse_optional_text, parse_text, v1},
 };
 use pacsvault_net::{
     budget::{self, Account},
@@ -35,7 +35,7 @@ use pacsvault_net::{
 };
 use pacsvault_ports::{
     env::SharedEnv,
-    peer::{Class, ErrorCode, Find, FindLevel, Freshness, RequestError},
+    peer::{Class, ErrorCode, Freshness, RequestError},
     trace_context::{current_actor, current_connection},
 };
 use pacsvault_transport::{
@@ -47,8 +47,6 @@ use tonic::{Request, Response, Status, Streaming, service::Routes};
 
 /// A quarter of this is available for headers, listings and edits (see [`budget::Allotments`]).
 const BUDGET_BYTES: u64 = 2 << 30;
-/// A page of this many of the largest rows is within the 4 MiB that gRPC clients accept by default.
-const PAGE_ROWS_MAX: u32 = 200;
 
 /// Returns the current cluster configuration.
 pub type ConfigSource = Box<dyn Fn() -> Arc<ClusterConfig> + Send + Sync>;
@@ -154,7 +152,7 @@ impl DicomService for Service {
         request: Request<api::FindRequest>,
     ) -> Result<Response<api::FindResponse>, Status> {
         self.require(Right::Query)?;
-        self.serve(request, find).await
+        self.serve(request, find::run).await
     }
 
     async fn retrieve(
@@ -212,25 +210,49 @@ async fn store(
     if let Some(issuer) = &header.default_issuer {
         check_issuer(issuer).map_err(|reason| InvalidField::new("default_issuer", reason))?;
     }
-    let digest = (!header.digest.is_empty()).then(|| parse_fixed("digest", &header.digest));
     let options = StoreOptions {
         profile: parse_optional_text("profile", &header.profile)?,
         strict: header.strict,
         skip_receipt: header.skip_receipt,
         default_issuer: header.default_issuer,
         size_bytes: header.size_bytes,
-        digest: digest.transpose()?.map(Digest),
+        digest: None,
     };
-    let file = stream::try_unfold(requests, |mut requests| async move {
-        match next_part(&mut requests).await? {
-            Some(Part::Data(chunk)) => Ok(Some((chunk, requests))),
-            Some(Part::Header(_)) => Err(invalid_argument(&InvalidField::new(
-                "header",
-                "must be sent only once",
-            ))),
-            None => Ok(None),
-        }
-    });
+    let file = stream::try_unfold(
+        (requests, Box::<blake3::Hasher>::default()),
+        |(mut requests, mut hasher)| async move {
+            let (code, problem) = match next_part(&mut requests).await? {
+                Some(Part::Data(chunk)) => {
+                    hasher.update(&chunk);
+                    return Ok(Some((chunk, (requests, hasher))));
+                }
+                Some(Part::Header(_)) => {
+                    return Err(invalid_argument(&InvalidField::new(
+                        "header",
+                        "must be sent only once",
+                    )));
+                }
+                None => (ErrorCode::SizeMismatch, "is not followed by a trailer"),
+                Some(Part::Trailer(trailer)) if trailer.size_bytes != hasher.count() => {
+                    (ErrorCode::SizeMismatch, "does not have its declared size")
+                }
+                Some(Part::Trailer(trailer))
+                    if !trailer.digest.is_empty() && hasher.finalize() != trailer.digest[..] =>
+                {
+                    (
+                        ErrorCode::DigestMismatch,
+                        "does not have its declared digest",
+                    )
+                }
+                Some(Part::Trailer(_)) => return Ok(None),
+            };
+            let message = format!(
+                "the file of {} bytes {problem}; nothing was stored",
+                hasher.count()
+            );
+            Err(RequestError::new(Class::Reject, code, message))
+        },
+    );
     let stored = accept::store_stream(&archive, &tenant, &options, file.boxed()).await?;
     let mut response = api::StoreResponse {
         created: stored.output.created,
@@ -252,67 +274,15 @@ async fn next_part(
     let request = next_message(requests)
         .await
         .map_err(|status| error_from_status(&status, false))?;
-    let empty = || invalid_argument(&InvalidField::new("part", "must be a header or data"));
+    let empty = || {
+        invalid_argument(&InvalidField::new(
+            "part",
+            "must be a header, data or a trailer",
+        ))
+    };
     request
         .map(|request| request.part.ok_or_else(empty))
         .transpose()
-}
-
-async fn find(archive: Archive, request: api::FindRequest) -> Result<api::FindResponse, CallError> {
-    let level = match api::Level::try_from(request.level) {
-        Ok(api::Level::Patient) => FindLevel::Patient,
-        Ok(api::Level::Study | api::Level::Unspecified) => FindLevel::Study,
-        Ok(api::Level::Series) => FindLevel::Series,
-        Ok(api::Level::Image) => FindLevel::Instance,
-        Err(_) => return Err(InvalidField::new("level", "is not a known level").into()),
-    };
-    let mut filters = Vec::new();
-    for (name, value) in request
-        .filters
-        .into_iter()
-        .filter(|(_, value)| !value.is_empty())
-    {
-        let attribute = lookup_searchable_by_name(&name).ok_or_else(|| {
-            InvalidField::new("filters", format!("{name:?} is not an indexed attribute"))
-        })?;
-        filters.push(Attribute {
-            tag: attribute.tag,
-            value,
-        });
-    }
-    let page_size = match request.page_size {
-        size @ 1..PAGE_ROWS_MAX => size,
-        _ => PAGE_ROWS_MAX,
-    };
-    let query = Find {
-        tenant: parse_text("tenant", &request.tenant)?,
-        level,
-        filters,
-        fuzzy: false,
-        order: None,
-        skip_rows: 0,
-        page_token: request.page_token.into(),
-        page_size: page_size as usize,
-        count: false,
-        freshness: Freshness::Linearizable,
-    };
-    // A request within the process is not validated on the way.
-    let page = archive
-        .coordinator()
-        .search(v1::FindRequest::from(&query).try_into()?)
-        .await?;
-    let matches = page.rows.into_iter().map(|row| api::Match {
-        attributes: row
-            .into_iter()
-            .filter_map(|Attribute { tag, value }| {
-                Some((lookup_searchable(tag)?.keyword.to_owned(), value))
-            })
-            .collect(),
-    });
-    Ok(api::FindResponse {
-        matches: matches.collect(),
-        next_page_token: page.next_page_token.into(),
-    })
 }
 
 async fn commit(

@@ -223,7 +223,7 @@ pub(crate) fn approve(
         let required_approver = if request.requested_by.starts_with(USER_PREFIX) {
             "signed-in user"
         } else {
-            "certificate, used without signing in"
+            "operator, without an identity provider"
         };
         return Err(Rejection::ApprovalRequired(format!(
             "this request was made by {} and must be approved by a different {required_approver}",

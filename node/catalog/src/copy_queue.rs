@@ -8,14 +8,13 @@ use pacsvault_model::{
 };
 
 use crate::{
-    keys,
     nearline::{self, REQUESTED_END, is_requested, is_restoring, record},
     objects,
     overlay::Overlay,
     patients,
     queue::Queue,
     retention, state, studies,
-    tables::{Table, read_message},
+    tables::Table,
     txn::Txn,
 };
 
@@ -134,20 +133,14 @@ fn update_totals(
     record: &v1::NearlineRecord,
     combine: fn(u64, u64) -> u64,
 ) -> Result<(), Error> {
-    let collection = required("collection", scope.collection.as_ref())?;
-    let row = keys::collection(&scope.tenant, collection);
-    let old: v1::CollectionRecord = read_message(txn.overlay, &row)?.unwrap_or_default();
+    let old = crate::objects::collection_totals(txn.overlay, scope)?;
     let new = v1::CollectionRecord {
         objects: combine(old.objects, record.objects),
         size_bytes: combine(old.size_bytes, record.size_bytes),
-        changed_index: txn.context.index.0,
-        changed_millis: txn.context.time.0,
+        arrived_millis: record.stored_millis,
+        ..Default::default()
     };
-    if new.objects == 0 {
-        txn.overlay.delete(row);
-    } else {
-        txn.overlay.put(row, encode_framed(&new));
-    }
+    crate::tenant_usage::replace_collection_totals(txn.overlay, txn.context, scope, old, new)?;
     studies::reindex(txn.overlay, txn.context, scope)?;
     retention::on_version_added(txn.overlay, txn.context, scope)
 }

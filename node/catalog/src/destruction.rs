@@ -8,7 +8,7 @@ use pacsvault_model::{
     audit::Record,
     catalog::{Error, View},
     ids::{ObjectScope, WallMillis, WriteId},
-    origin::USER_PREFIX,
+    origin::is_person,
     pack::is_pack_key,
     policy::subject_kind,
     wire::v1,
@@ -101,8 +101,7 @@ pub fn requesters(view: &dyn View, since: WallMillis) -> Result<BTreeSet<String>
     let mut subjects = BTreeSet::new();
     for action in ["release", "purge", "erase", "expunge"] {
         visit_records(view, "", action, since, |record| {
-            let is_user = record.on_behalf_of.starts_with(USER_PREFIX);
-            let actor = if is_user {
+            let actor = if is_person(&record.on_behalf_of) {
                 record.on_behalf_of
             } else {
                 record.principal

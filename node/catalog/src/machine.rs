@@ -527,6 +527,10 @@ impl Machine {
                 sessions::end(txn.overlay, *digest, context.time);
                 Ok(())
             }
+            GovernanceCommand::CreateSignIn(digest) => Ok(sessions::create_link(txn, *digest)?),
+            GovernanceCommand::RedeemSignIn { secret, session } => {
+                sessions::redeem_link(txn, secret, *session)
+            }
             GovernanceCommand::Acknowledge(alarm) => alarms::acknowledge(txn, alarm),
             GovernanceCommand::MergeJournal(entry) => audit_journal::merge(txn, entry),
             GovernanceCommand::Retain {

@@ -49,6 +49,8 @@ pub(crate) enum Table {
     PatientRead = 181,
     /// Day u64, digest of a session or a token that ended on that day → empty.
     EndedSession = 182,
+    /// Day u64, digest of a sign-in link or a session that began on that day → `SignInRecord`.
+    SignIn = 183,
     /// Study, share ID → `ShareRecord`.
     Share = 21,
     /// Share ID → `SharedStudyRecord`.

@@ -17,12 +17,14 @@ use std::collections::BTreeSet;
 
 use pacsvault_model::{
     catalog::{Error, View},
-    ids::{Date, Tenant, WallMillis},
+    ids::{Date, ObjectScope, Tenant, WallMillis},
     policy::Policy,
     wire::{encode_framed, parse_text, required, v1},
 };
 
 use crate::{
+    context::CommandContext,
+    keys,
     overlay::Overlay,
     tables::{Table, parse_scope, read_message, scan_messages, scan_prefix},
     trash,
@@ -65,18 +67,13 @@ pub fn report(
     tenants.iter().map(describe).collect()
 }
 
-/// Returns the size of the versions of all tenants that have not been purged.
+/// Returns the totals of each tenant.
 ///
 /// # Errors
 ///
 /// Fails if the stored state is unreadable.
-pub fn stored_bytes(view: &dyn View) -> Result<u64, Error> {
-    let tenants: Vec<v1::TenantUsageRecord> =
-        scan_messages(view, Table::TenantUsage.key(&[]), usize::MAX)?;
-    Ok(tenants
-        .iter()
-        .map(|totals| totals.stored_bytes)
-        .fold(0, u64::saturating_add))
+pub fn all_totals(view: &dyn View) -> Result<Vec<v1::TenantUsageRecord>, Error> {
+    scan_messages(view, Table::TenantUsage.key(&[]), usize::MAX)
 }
 
 pub(crate) fn totals(view: &dyn View, tenant: &Tenant) -> Result<v1::TenantUsageRecord, Error> {
@@ -124,6 +121,37 @@ pub(crate) fn on_current_changed(
             .saturating_sub(before.iter().sum())
             .saturating_add(after.iter().sum());
     })
+}
+
+/// Stores the totals of a study or bucket. It keeps its time of arrival for as long as it has objects.
+pub(crate) fn replace_collection_totals(
+    overlay: &mut Overlay<'_>,
+    context: CommandContext<'_>,
+    scope: &ObjectScope,
+    old: v1::CollectionRecord,
+    mut new: v1::CollectionRecord,
+) -> Result<(), Error> {
+    let row = keys::collection(
+        &scope.tenant,
+        required("collection", scope.collection.as_ref())?,
+    );
+    if scope.study().is_some() && (old.objects == 0) != (new.objects == 0) {
+        let change = if new.objects == 0 { -1 } else { 1 };
+        update(overlay, &scope.tenant, |totals| {
+            totals.studies = totals.studies.saturating_add_signed(change);
+        })?;
+    }
+    if old.objects > 0 {
+        new.arrived_millis = old.arrived_millis;
+    }
+    new.changed_index = context.index.0;
+    new.changed_millis = context.time.0;
+    if new.objects == 0 {
+        overlay.delete(row);
+    } else {
+        overlay.put(row, encode_framed(&new));
+    }
+    Ok(())
 }
 
 /// Adds the present usage of every tenant to its summary of the month that contains `now`. The

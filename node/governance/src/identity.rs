@@ -6,7 +6,8 @@ use pacsvault_catalog::sessions;
 use pacsvault_model::{
     ids::Digest,
     origin::Principal,
-    policy::{FRONT_END_KINDS, PURPOSES, access_keys::S3, check_subject, token_digest},
+    policy::{FRONT_END_KINDS, PURPOSES, Person, access_keys::S3, check_subject, token_digest},
+    sign_in::SESSION_PREFIX,
     wire::InvalidField,
 };
 use pacsvault_ports::{
@@ -67,7 +68,9 @@ pub async fn identify(
         .into());
     }
     requester.client = Some(actor.client.clone()).filter(|client| !client.is_empty());
-    if !actor.token.is_empty() {
+    if actor.token.starts_with(SESSION_PREFIX) {
+        requester.person = Some(operator_of_session(node, &requester.principal, actor).await?);
+    } else if !actor.token.is_empty() {
         if node.policy().message().oidc.is_none() {
             node.confirm_with_leader().await?;
         }
@@ -91,17 +94,50 @@ pub async fn identify(
             failures::count(node, Some(actor), Reason::InvalidToken, &caller);
         }
         requester.person = Some(verification?);
+    }
+    if !actor.token.is_empty() {
         check_not_ended(node, token_digest(&actor.token))?;
     }
     Ok(requester)
+}
+
+/// Returns the operator who has started a session with a sign-in link. Only a host of the web application
+/// may present its token. With another operator's certificate, the session would have all its roles.
+async fn operator_of_session(
+    node: &LocalNode,
+    host: &Principal,
+    actor: &Actor,
+) -> Result<Person, Error> {
+    let replica = node.replica()?;
+    let digest = token_digest(&actor.token);
+    let find = || sessions::subject_of(replica.view().as_ref(), digest, replica.catalog_time());
+    if find()?.is_none() {
+        // The session may have started a moment ago.
+        node.confirm_with_leader().await?;
+    }
+    let is_web_host = matches!(host, Principal::Gateway(_) | Principal::Node(_));
+    let Some(subject) = find()?.filter(|_| is_web_host) else {
+        failures::count(node, Some(actor), Reason::InvalidSession, &host.to_string());
+        return Err(session_ended());
+    };
+    Ok(Person {
+        subject,
+        groups: Vec::new(),
+        has_recent_mfa: false,
+        application: None,
+    })
+}
+
+fn session_ended() -> Error {
+    let text = "the session has ended; sign in again";
+    RequestError::new(Class::Reject, ErrorCode::Unauthenticated, text).into()
 }
 
 /// Fails if a sign-out has revoked the session or the token with this digest.
 pub fn check_not_ended(node: &LocalNode, digest: Digest) -> Result<(), Error> {
     let replica = node.replica()?;
     if sessions::has_ended(replica.view().as_ref(), digest, replica.catalog_time())? {
-        let text = "the session has ended; sign in again";
-        return Err(RequestError::new(Class::Reject, ErrorCode::Unauthenticated, text).into());
+        return Err(session_ended());
     }
     Ok(())
 }

@@ -25,7 +25,7 @@ use pacsvault_model::{
     documents::{CORRECTION, correction_key, is_disposable},
     ids::{ObjectKey, ObjectScope, VersionNumber},
     limits::VIEW_LEASE_MILLIS,
-    origin::{Principal, USER_PREFIX},
+    origin::{Principal, is_person},
     policy::has_second_approver,
     wire::{InvalidField, Proposal, v1},
 };
@@ -156,9 +156,9 @@ async fn authorize_and_submit(
     proposal.origin.principal = context.requester.principal.clone();
     match context.requester.on_behalf_of() {
         Some(subject) => proposal.origin.on_behalf_of.clone_from(subject),
-        None if proposal.origin.on_behalf_of.starts_with(USER_PREFIX) => {
+        None if is_person(&proposal.origin.on_behalf_of) => {
             return Err(denied(
-                "acting on behalf of a user/ subject requires that user's token",
+                "acting on behalf of a user or an operator requires that person's token",
             ));
         }
         // The write quota treats a name of the form `KIND/NAME` as an authorized client, so a

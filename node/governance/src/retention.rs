@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use pacsvault_authz::{GrantScope, Permission};
 use pacsvault_catalog::{objects, retention, tiering, trash};
+use pacsvault_dicom::{attribute_value, tags};
 use pacsvault_model::{
     catalog::{View, audit::AccessEvent, command::GovernanceCommand, identity::IdentityChange},
     ids::{ObjectScope, Tenant, WallMillis},
@@ -121,7 +122,7 @@ pub async fn explain_retention(
                     .retain(|date| now.0 < date.until_millis && !retention::covers(&current, date));
             }
             if let Some(keyring) = keyring.as_ref().ok().filter(|_| describes_patients) {
-                status.patients = read_study(view, keyring, &listed_scope, |study| {
+                let (patients, attributes) = read_study(view, keyring, &listed_scope, |study| {
                     // The correction of a deleted study is in the trash too.
                     let before_deletion = status
                         .deleted_millis
@@ -130,9 +131,18 @@ pub async fn explain_retention(
                     let earlier = before_deletion.and_then(|time| {
                         Study::load(study.registry, study.uid, Some(WallMillis(time))).ok()
                     });
-                    describe::study(earlier.as_ref().unwrap_or(study))
+                    let study = earlier.as_ref().unwrap_or(study);
+                    Ok((
+                        describe::study(study)?,
+                        study.identifying_attributes()?.concat(),
+                    ))
                 })?;
-                if !shows_demographics {
+                status.patients = patients;
+                if shows_demographics {
+                    status.study_date = attribute_value(&attributes, tags::STUDY_DATE).to_owned();
+                    status.description =
+                        attribute_value(&attributes, tags::STUDY_DESCRIPTION).to_owned();
+                } else {
                     describe::redact(&mut status.patients);
                 }
             }

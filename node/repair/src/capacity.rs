@@ -218,12 +218,17 @@ fn space_usage(
     volumes: &BTreeMap<VolumeId, ServedVolume>,
 ) -> Result<v1::SpaceUsage, Error> {
     let packed = packs::totals(view)?;
+    let tenants = tenant_usage::all_totals(view)?;
     let compressed_bytes = groups
         .iter()
         .map(|group| group.totals.content_bytes)
         .fold(0, u64::saturating_add);
     Ok(v1::SpaceUsage {
-        logical_bytes: tenant_usage::stored_bytes(view)?,
+        logical_bytes: tenants
+            .iter()
+            .map(|tenant| tenant.stored_bytes)
+            .fold(0, u64::saturating_add),
+        studies: tenants.iter().map(|tenant| tenant.studies).sum(),
         compressed_bytes,
         stored_bytes: growth::stored_bytes(groups),
         reclaimable_bytes: volumes

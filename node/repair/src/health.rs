@@ -157,13 +157,19 @@ impl HealthReporter {
     /// if this node is not the leader, has no recent survey, or cannot read its catalog.
     pub fn data_evidence(&self) -> Option<v1::DataEvidence> {
         let now = self.env.now().0;
-        let (catalog_survey, repair_failure) = self.leadership.with_state(|leader| {
-            let recent_survey = leader
-                .last_survey
-                .clone()
-                .filter(|_| now <= leader.survey_expires_at);
-            Some((recent_survey?, leader.queue.failure_summary(now)))
-        })??;
+        let (catalog_survey, repair_failure, repaired_bytes) =
+            self.leadership.with_state(|leader| {
+                let recent_survey = leader
+                    .last_survey
+                    .clone()
+                    .filter(|_| now <= leader.survey_expires_at);
+                let repaired_bytes = leader.queue.progress.samples.until(now);
+                Some((
+                    recent_survey?,
+                    leader.queue.failure_summary(now),
+                    repaired_bytes,
+                ))
+            })??;
         let survey = &catalog_survey.survey;
         let amount = |totals: &StripeTotals| v1::DataAmount {
             stripes: totals.stripes,
@@ -190,6 +196,7 @@ impl HealthReporter {
             repair_paused: catalog_survey.is_paused,
             blocked_reasons: survey.blocked_reasons.clone(),
             repair_failure: repair_failure.unwrap_or_default(),
+            repaired_bytes: Some(repaired_bytes),
             rewrites_delayed: false,
             recovery_in_progress: recovery.is_some_and(|record| !record.ended),
             versions_with_old_keys: versions_by_generation.values().rev().skip(1).sum(),

@@ -21,6 +21,7 @@ use pacsvault_model::{
     health::{Cause, RedundancyMargin, Task, report::RepairOutcome},
     ids::{NodeId, StripeIndex, WriteId},
     layout::{Layout, NodeState},
+    samples::Samples,
 };
 use pacsvault_ports::{
     peer::{Class, ErrorCode, RequestError},
@@ -124,6 +125,8 @@ pub struct Progress {
     pub done_bytes: u64,
     /// The number of bytes that were transferred between sites for those stripes.
     pub wan_bytes: u64,
+    /// The recent history of `done_bytes`.
+    pub samples: Samples,
     /// The completion time and written bytes of the tasks that finished within `RATE_WINDOW`.
     recent: VecDeque<(Duration, u64)>,
 }
@@ -132,6 +135,7 @@ impl Progress {
     fn add(&mut self, now: Duration, written_bytes: u64, wan_bytes: u64) {
         self.done_stripes += 1;
         self.done_bytes += written_bytes;
+        self.samples.add(now, written_bytes);
         self.wan_bytes += wan_bytes;
         self.recent.push_back((now, written_bytes));
         self.expire_samples(now);

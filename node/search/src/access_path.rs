@@ -89,6 +89,7 @@ impl AccessPath {
         let order_index = match (request.level, request.order) {
             (FindLevel::Patient, _) | (_, Some((tags::PATIENT_ID, _))) => Some("study_patient"),
             (_, Some((tags::STUDY_INSTANCE_UID, _))) => Some("study_uid"),
+            (_, Some((tags::ARRIVAL, _))) => Some("study_arrival"),
             _ => None,
         };
         let scan = Self::new(request, Index::Study(order_index.unwrap_or("study_moment")));
@@ -199,6 +200,10 @@ impl AccessPath {
                         Self::for_words(request, kind, variants.collect())
                     });
                 Some((paths.collect(), groups.len() == 1))
+            }
+            // Only names are stored in their normalized form.
+            AttributeMatcher::FuzzyName { .. } if filter.column.tag == tags::STUDY_DESCRIPTION => {
+                None
             }
             AttributeMatcher::FuzzyName { words, .. } => {
                 let is_indexed = filter.column.tag == tags::PATIENT_NAME;

@@ -42,7 +42,7 @@ use crate::{
 };
 
 /// The version of the schema and of the stored values. A file with another version is rebuilt.
-const SCHEMA_VERSION: u32 = 8;
+const SCHEMA_VERSION: u32 = 9;
 /// The maximum number of concurrent searches, and of idle read connections.
 pub const READERS_MAX: usize = 4;
 /// Limits the page cache of a connection to 16 MiB. SQLite interprets a negative value as KiB. Each

@@ -8,12 +8,14 @@
 
 use std::collections::BTreeMap;
 
-use pacsvault_catalog::{conflicts, digest::digest_at, labels, studies::changed_studies};
+use pacsvault_catalog::{
+    conflicts, digest::digest_at, labels, objects::collection_totals, studies::changed_studies,
+};
 use pacsvault_dicom::tags;
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
     catalog::{View, identity::conflict_kind_name, query::ChangedStudy},
-    ids::{Digest, LogIndex, ObjectScope, Uid},
+    ids::{Date, Digest, LogIndex, ObjectScope, Uid, WallMillis},
 };
 use pacsvault_patients::{registry::Registry, study::Study};
 
@@ -127,7 +129,10 @@ fn study_rows(
     let labels = labels::of_study(view, &scope).map_err(|error| error.to_string())?;
     let kinds = conflicts::open_kinds(view, &scope).map_err(|error| error.to_string())?;
     let kinds = Vec::from_iter(kinds.into_iter().map(conflict_kind_name));
+    let totals = collection_totals(view, &scope).map_err(|error| error.to_string())?;
+    let arrival = Date(WallMillis(totals.arrived_millis));
     for row in &mut rows {
+        row.attributes.insert(tags::ARRIVAL, arrival.to_string());
         row.attributes
             .insert(tags::OPEN_CONFLICTS, kinds.join("\\"));
         // Even an empty list is inserted, to replace a value that a writer has forged.

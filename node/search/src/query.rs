@@ -318,13 +318,14 @@ impl QueryPlan {
                 (self.date_time_column, descending)
             }
             Some((tags::PATIENT_NAME, descending)) => ("lower(s.name)", descending),
+            Some((tags::ARRIVAL, descending)) => ("s.arrival", descending),
             Some((tags::PATIENT_ID, descending)) => ("s.patient", descending),
             Some((tags::ACCESSION_NUMBER, descending)) => ("s.accession", descending),
             Some((tags::STUDY_INSTANCE_UID, descending)) => ("s.uid", descending),
             Some((tag, _)) => {
                 let message = format!(
-                    "cannot sort studies by {}; use StudyDate, PatientName, PatientID, \
-                     AccessionNumber or StudyInstanceUID",
+                    "cannot sort studies by {}; use StudyDate, Arrival, PatientName, \
+                     PatientID, AccessionNumber or StudyInstanceUID",
                     keyword(tag)
                 );
                 return Err(Error::Rejected(message));
@@ -632,6 +633,14 @@ pub fn count_rows(
     request: &Find,
     parsed: &ParsedQuery,
 ) -> Result<u64, Error> {
+    if request.level == FindLevel::Study
+        && request.filters.is_empty()
+        && parsed.within_series.is_none()
+    {
+        let sql = "SELECT coalesce(sum(studies), 0) FROM total WHERE tenant = ?";
+        let count: i64 = connection.query_row(sql, [request.tenant.as_str()], |row| row.get(0))?;
+        return Ok(count.unsigned_abs());
+    }
     let QueryPlan {
         from,
         mut conditions,

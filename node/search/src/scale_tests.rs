@@ -61,6 +61,7 @@ const BOUNDED: &[Case] = &[
     (Study, "StudyDate=19000101-", DATES),
     (Study, "StudyDate=19000101-&sort=StudyDate", DATES),
     (Study, "StudyDescription=Chest", WORD),
+    (Study, "count", NEWEST),
     (Study, "Label=rare&count", WORD),
     (Study, "Label=common", WORD),
     (Study, "Label=?*", "study_labels"),
@@ -93,7 +94,6 @@ const GROWING: &[Case] = &[
     (Study, "ModalitiesInStudy=XA", NEWEST),
     (Series, "Modality=XA", NEWEST),
     (Study, "sort=PatientName", NEWEST),
-    (Study, "count", NEWEST),
 ];
 
 /// Returns studies of which two share a patient, and 20 a date. Every fifth study has no date.

@@ -5,6 +5,7 @@
 //! | `about` | Metadata item of the file | `name`, `value` |
 //! | `study` | Study and patient | `tenant`; `moment`: the study date and time, or empty if the date is invalid |
 //! | `series` | Series of a `study` row | `study`; `place`: the series number as a sort key |
+//! | `total` | Tenant | `studies`: the number of its `study` rows |
 //! | `word` | Indexed text value, or case-folded component group of a person name | `kind`: an index into [`WORD_TAGS`], or [`NAME_WORD_KIND`]; `moment` and `study` of the `study` row |
 //!
 //! A missing value is stored as an empty string. Dates and times contain only digits, plus an
@@ -32,7 +33,7 @@ pub const PATIENT_COUNT_TAGS: [u32; 3] = [
 ];
 
 /// The attribute columns of the `study` table.
-pub const STUDY_COLUMNS: [Column; 20] = [
+pub const STUDY_COLUMNS: [Column; 21] = [
     column(tags::STUDY_DATE, "date"),
     column(tags::STUDY_TIME, "time"),
     column(tags::ACCESSION_NUMBER, "accession"),
@@ -53,6 +54,7 @@ pub const STUDY_COLUMNS: [Column; 20] = [
     column(tags::NUMBER_OF_STUDY_RELATED_INSTANCES, "instances"),
     column(tags::STUDY_LABELS, "labels"),
     column(tags::OPEN_CONFLICTS, "conflicts"),
+    column(tags::ARRIVAL, "arrival"),
 ];
 
 /// The attribute columns of the `series` table.
@@ -113,6 +115,7 @@ CREATE TABLE study (
   utc_offset TEXT,
   description TEXT, name TEXT, patient TEXT, issuer TEXT, birth TEXT, sex TEXT, age TEXT, number \
                                  TEXT, series INTEGER, instances INTEGER, labels TEXT, conflicts TEXT,
+  arrival TEXT,
   patient_tie_breaker INTEGER AS ((patient = '') * tie_breaker) STORED
 );
 CREATE TABLE series (
@@ -130,7 +133,15 @@ CREATE INDEX study_labels ON study (tenant, moment, tie_breaker, labels)
 CREATE INDEX study_conflicts ON study (tenant, moment, tie_breaker, conflicts)
   WHERE conflicts <> '';
 CREATE INDEX study_patient ON study (tenant, patient, issuer, patient_tie_breaker);
+CREATE INDEX study_arrival ON study (tenant, arrival, tie_breaker, modalities);
 CREATE INDEX series_uid ON series (uid);
+CREATE TABLE total (tenant TEXT PRIMARY KEY, studies INTEGER) WITHOUT ROWID;
+CREATE TRIGGER study_added AFTER INSERT ON study BEGIN
+  INSERT INTO total VALUES (new.tenant, 1) ON CONFLICT DO UPDATE SET studies = studies + 1;
+END;
+CREATE TRIGGER study_deleted AFTER DELETE ON study BEGIN
+  UPDATE total SET studies = studies - 1 WHERE tenant = old.tenant;
+END;
 ";
 
 /// The definition of the `word` table, and of its buffer during the initial load.

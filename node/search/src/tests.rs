@@ -151,7 +151,10 @@ fn random_keys(rng: &mut TestRng) -> Vec<Attribute> {
             4 => (0x0008_0061, rng.choose(&["CT", "CT\\MR", "C*", "?R"])),
             5 => (0x0008_0060, rng.choose(&["CT", "SR\\US"])),
             6 => (0x0018_0015, rng.choose(&["CHEST", "*E*"])),
-            7 => (0x0008_1030, rng.choose(&["*[nativ]", "*horax*", "MR Kopf"])),
+            7 => (
+                0x0008_1030,
+                rng.choose(&["*[nativ]", "*horax*", "MR Kopf", "thor ct"]),
+            ),
             8 => (
                 0x0008_0090,
                 rng.choose(&["smith^john", "*山*", "홍*", "mull?r^j*"]),

@@ -15,6 +15,7 @@ use std::{
 
 use metrics::{describe_gauge, gauge};
 use metrics_exporter_prometheus::PrometheusBuilder;
+use pacsvault_model::codes::ErrorCode;
 use pacsvault_model::wire::v1::{GatewayHealth, HealthReport, HealthStatus, LinkHealth};
 use pacsvault_ports::peer::RequestError;
 use pacsvault_service::Node;
@@ -108,6 +109,11 @@ fn record_report(report: &HealthReport) {
         let labels = [("client_site", site.site.clone())];
         gauge!("pacsvault_health_site_can_store", &labels).set(answer_value(site.can_store));
         gauge!("pacsvault_health_site_can_read", &labels).set(answer_value(site.can_read));
+    }
+    for code in ErrorCode::ALL.iter().filter(|code| code.is_work_item()) {
+        let code = code.to_string();
+        let is_listed = report.work_items.iter().any(|item| item.code == code);
+        gauge!("pacsvault_health_work_item", "code" => code).set(u8::from(is_listed));
     }
     report.links.iter().for_each(record_link);
     report.gateways.iter().for_each(record_gateway);

@@ -127,6 +127,11 @@ pub const HEALTH_SECTION: Section = Section {
             "Throughput of a large probe. Absent if no recent probe succeeded.",
         ),
         gauge(
+            "pacsvault_health_work_item",
+            &["code"],
+            "1 while the PACS administrator's work list has an item with this code, and otherwise 0.",
+        ),
+        gauge(
             "pacsvault_health_gateway_status",
             &["gateway"],
             "State of a registered gateway: 0 OK, 1 unknown, 2 warning, 3 critical.",

@@ -52,7 +52,7 @@ use pacsvault_model::{
         v1::{self, host_command::Kind},
     },
 };
-use pacsvault_ports::peer::{Class, ErrorCode, Find, FindLevel, Freshness, RequestError};
+use pacsvault_ports::peer::{Class, ErrorCode, Find, FindLevel, RequestError};
 use tokio::sync::mpsc;
 
 pub(crate) use self::content::rehearse;
@@ -625,18 +625,12 @@ impl DisasterRecovery {
 
     /// Waits until a node has indexed the studies. Searches would otherwise fail in an open cluster.
     async fn wait_for_search(&self) -> Result<(), Error> {
-        let find = Find {
-            tenant: self.client.config().tenant.clone(),
-            level: FindLevel::Study,
-            filters: Vec::new(),
-            fuzzy: false,
-            order: None,
-            skip_rows: 0,
-            page_token: Vec::new(),
-            page_size: 1,
-            count: false,
-            freshness: Freshness::Linearizable,
-        };
+        let find = Find::new(
+            &self.client.config().tenant,
+            FindLevel::Study,
+            Vec::new(),
+            1,
+        );
         loop {
             match self.client.search(find.clone()).await {
                 Err(error) if is_transient(&error) => self.client.env().sleep(RETRY_DELAY).await,

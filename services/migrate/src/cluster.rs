@@ -1,7 +1,7 @@
 //! Finds and lists studies in the cluster, as other systems see them.
 
 use pacsvault_client::{
-    Attribute, Class, Client, ErrorCode, Find, FindLevel, Freshness, ListScope, RequestError, Uid,
+    Attribute, Class, Client, ErrorCode, Find, FindLevel, ListScope, RequestError, Uid,
 };
 use pacsvault_dicom::{attribute_value, tags};
 use pacsvault_model::{catalog::CommittedVersion, ids::Collection};
@@ -138,16 +138,13 @@ async fn search_page(
     page_token: Vec<u8>,
 ) -> Result<(Vec<Study>, Vec<u8>), Error> {
     let query = Find {
-        tenant: client.config().tenant.clone(),
-        level: FindLevel::Study,
-        filters: Vec::from_iter(filter),
-        fuzzy: false,
-        order: None,
-        skip_rows: 0,
         page_token,
-        page_size: PAGE_ROWS,
-        count: false,
-        freshness: Freshness::Linearizable,
+        ..Find::new(
+            &client.config().tenant,
+            FindLevel::Study,
+            Vec::from_iter(filter),
+            PAGE_ROWS,
+        )
     };
     // `Client::search` would fall back to an index that may be outdated.
     let page = client.coordinator().search(query).await.map_err(classify)?;

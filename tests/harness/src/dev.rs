@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Number of consecutive ports that `pacsvault dev` needs.
-pub const DEV_PORT_COUNT: usize = 16;
+pub const DEV_PORT_COUNT: usize = 17;
 
 /// A running development cluster. It is shut down when the value is dropped or this process exits.
 pub struct DevCluster {

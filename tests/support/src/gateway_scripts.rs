@@ -43,3 +43,15 @@ pub fn run_gateway_script(
         Ok(())
     })
 }
+
+/// Runs a script in `tests/tests/tools` that creates its own cluster in network namespaces.
+pub fn run_testbed_script(tmp_dir: &str, script: &str, arguments: &[&str]) -> anyhow::Result<()> {
+    let status = Command::new(python()?)
+        .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/tools/{script}.py")))
+        .arg(bin_dir()?)
+        .arg(tmp_dir)
+        .args(arguments)
+        .status()?;
+    anyhow::ensure!(status.success(), "the scenario failed: {status}");
+    Ok(())
+}

@@ -45,7 +45,7 @@ pub mod session;
 mod settings;
 
 pub use cluster::TestCluster;
-pub use gateway_scripts::run_gateway_script;
+pub use gateway_scripts::{run_gateway_script, run_testbed_script};
 pub use load::{Load, LoadConfig};
 pub use operator::Operator;
 pub use prerequisites::{libfaketime, python};

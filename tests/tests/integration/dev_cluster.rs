@@ -119,7 +119,7 @@ fn stored_study_survives_site_outage_and_restart() -> Result<()> {
         Ok(())
     };
 
-    let cluster = installation.start(&["--data-dir", &data_dir])?;
+    let cluster = installation.start(&["--empty", "--data-dir", &data_dir])?;
     cluster.run(&["health", "--wait"])?;
     cluster.run(&[
         "study", "generate", "study", "--slices", "3", "--frames", "0", "--seed", "1",
@@ -167,7 +167,7 @@ fn stored_study_survives_site_outage_and_restart() -> Result<()> {
 #[test]
 fn interrupt_stops_processes_and_deletes_temporary_data() -> Result<()> {
     let installation = Installation::new()?;
-    let cluster = installation.start(&[])?;
+    let cluster = installation.start(&["--empty"])?;
     let data_dir = PathBuf::from(
         cluster.info["data_dir"]
             .as_str()

@@ -1,7 +1,7 @@
 //! End-to-end tests of the web application and the share viewer in headless Chromium. The test cases
 //! of each script share one cluster and one browser.
 
-use pacsvault_testkit::run_gateway_script;
+use pacsvault_testkit::{run_gateway_script, run_testbed_script};
 
 const TMP_DIR: &str = env!("CARGO_TARGET_TMPDIR");
 
@@ -13,6 +13,16 @@ fn viewer_shows_the_right_content_under_the_right_patient() -> anyhow::Result<()
 #[test]
 fn only_an_administrator_can_do_the_daily_work() -> anyhow::Result<()> {
     run_gateway_script(TMP_DIR, "web_administration", "daily_work", 1)
+}
+
+#[test]
+fn first_hour_on_the_development_cluster() -> anyhow::Result<()> {
+    run_testbed_script(TMP_DIR, "first_hour", &["development"])
+}
+
+#[test]
+fn first_hour_without_an_identity_provider() -> anyhow::Result<()> {
+    run_testbed_script(TMP_DIR, "first_hour", &["production"])
 }
 
 #[test]

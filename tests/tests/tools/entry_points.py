@@ -167,6 +167,7 @@ def c_store(port, path):
 
 def grpc_store(path):
     requests = [api.StoreRequest(header=api.StoreHeader(tenant=tenant)), api.StoreRequest(data=path.read_bytes())]
+    requests.append(api.StoreRequest(trailer=api.StoreTrailer(size_bytes=path.stat().st_size)))
     status = node.Store.future(iter(requests)).code().name
     assert status in ["OK", "INVALID_ARGUMENT"], status
     return status == "OK"

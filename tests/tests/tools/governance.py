@@ -339,7 +339,7 @@ def access_matrix():
         (
             "store",
             store_new_file_via_cli,
-            via_grpc("DicomService/Store", {"header": {"tenant": "main"}}, {"data": new}),
+            via_grpc("DicomService/Store", {"header": {"tenant": "main"}}, {"data": new}, {"trailer": {"size_bytes": len(new)}}),
         ),
         (
             "read",

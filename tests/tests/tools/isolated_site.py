@@ -279,7 +279,8 @@ class Senders:
             pool = load_schema(channel, "pacsvault.dicom.v1.DicomService")
             request = message_factory.GetMessageClass(pool.FindMessageTypeByName("pacsvault.dicom.v1.StoreRequest"))
             store = channel.stream_unary("/pacsvault.dicom.v1.DicomService/Store", request_serializer=request.SerializeToString)
-            parts = [request(header={"tenant": "main"}), request(data=file_of(self.images[2]))]
+            file = file_of(self.images[2])
+            parts = [request(header={"tenant": "main"}), request(data=file), request(trailer={"size_bytes": len(file)})]
             return store.future(iter(parts), timeout=REQUEST_TIMEOUT_S).code()
 
 

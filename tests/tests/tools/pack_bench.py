@@ -55,7 +55,7 @@ class Cluster:
         self.info = None
 
     def start(self):
-        command = [self.binary, "dev", "--json", "--data-dir", self.home / "data", "--base-port", str(self.base_port)]
+        command = [self.binary, "dev", "--empty", "--json", "--data-dir", self.home / "data", "--base-port", str(self.base_port)]
         log_path = self.home / "dev.log"
         with log_path.open("w") as log:
             self.process = subprocess.Popen(command, env=self.environment, stdout=subprocess.PIPE, stderr=log)

@@ -9,6 +9,7 @@ import io
 import json
 import os
 import statistics
+import subprocess
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -17,7 +18,7 @@ from pathlib import Path
 import boto3
 import pydicom
 from injector.system import TIMEOUT_S, wait_until
-from study_clients import ASSOCIATIONS, gateway, store, store_in_parallel, time_stores
+from study_clients import AE_TITLE, ASSOCIATIONS, Server, gateway, start_process, store, store_in_parallel, time_stores
 from study_report import NEAR_ROUND_TRIP_MS, TARGET_ROUND_TRIP_MS
 from testbed import metric
 
@@ -232,7 +233,26 @@ def measure_loss(testbed, paths, leader="a1"):
         yield f"Site {site}", sample | {"latency_ratio": sample["mean_ms"] / sample["normal_ms"]}
 
 
+def measure_example(testbed, paths):
+    """Alternates between our gateway and the SDK's example, on the same host outside the leader's site."""
+    site = "b" if testbed.leader().site == "a" else "a"
+    host = testbed.gateway(site)
+    ours = gateway(testbed, site)
+    example = Server(f"{host.address}:104", "")
+    files = {name.upper(): host.config_path.parent / host.config()["cluster"][name] for name in ["ca", "cert", "key"]}
+    settings = files | {"ENDPOINTS": ",".join(testbed.endpoints()), "SITE": site}
+    command = [*host.prefix, "env", *(f"PACSVAULT_{name}={value}" for name, value in settings.items())]
+    command += [testbed.binaries / "example-gateway", example.dicom, f"{AE_TITLE}={testbed.network.client_address}"]
+    with contextlib.ExitStack() as cleanup:
+        start_process(cleanup, command, testbed.directory / "example.log")
+        wait_until("the example", lambda: subprocess.call(["echoscu", "-q", "-aet", AE_TITLE, host.address, "104"]) == 0)
+        for _ in range(7):
+            rate = store(example, paths)
+            yield "", {"images_per_s": rate, "gateway_ratio": rate / store(ours, paths)}
+
+
 TRIALS = {
+    "example": measure_example,
     "traffic": measure_traffic,
     "packed": measure_packed,
     "s3": measure_puts,

@@ -9,7 +9,6 @@ import socket
 import time
 from pathlib import Path
 
-from chromium import Page
 from dicom_browser import BANDS, bands, displayed_bands, instance, listed_studies, wait_for_position
 from governance import (
     CLEANUP,
@@ -27,6 +26,7 @@ from governance import (
 from pydicom import uid
 from pydicom.fileset import FileSet
 from pynetdicom import AE, evt
+from web_application import Application
 
 with socket.create_server(("127.0.0.1", 0)) as listener:
     PORT = listener.getsockname()[1]
@@ -45,7 +45,7 @@ RECORD_POSTS = """{
 }"""
 
 
-class Administrator(Page):
+class Administrator(Application):
     def __init__(self):
         super().__init__()
         self.provider = Provider().trust()
@@ -64,26 +64,6 @@ class Administrator(Page):
     def verify_identity(self, name, path="/sign-in/oidc?mfa"):
         self.sign_in(name, path, acr="gold", auth_time=int(time.time()))
 
-    def activate(self, label, near=""):
-        """Presses Enter on the button or link `label`, in a table row or section that contains the text `near`."""
-        self.wait_for(f"""Array.from(document.querySelectorAll("button, a")).some((element) => {{
-            const context = element.closest("tr, section, body").innerText;
-            if (element.innerText !== {json.dumps(label)} || !context.includes({json.dumps(near)})) return false;
-            element.focus();
-            return document.activeElement === element;
-        }})""")
-        self.press(":focus", "Enter")
-
-    def request_plan(self, label, near="", **fields):
-        """Opens the dialog of a change and fills in its form. Returns the plan."""
-        self.activate(label, near)
-        for name, value in fields.items():
-            self.fill(f'#dialog [name="{name}"]', value)
-        if self.is_visible("#dialog label"):
-            self.press("#continue", "Enter")
-        self.wait_until(lambda: self.is_visible("#plan"), "the plan")
-        return self.text("#plan")
-
     def assert_others_are_denied(self, path, body):
         cookies = "; ".join(f"{cookie['name']}={cookie['value']}" for cookie in self.call("Network.getCookies")["cookies"])
         for headers in [bearer(self.provider.token("rita")), {"cookie": cookies, "origin": "http://viewer.example"}]:
@@ -93,25 +73,12 @@ class Administrator(Page):
             assert response.status_code == 403, (path, list(headers), response.status_code, response.text)
 
     def confirm(self):
-        """Confirms the plan, and returns the result."""
         self.assert_others_are_denied(*self.evaluate("lastPost"))
-        self.press("#confirm", "Enter")
-        self.wait_until(lambda: self.is_visible("#result"), "the result")
-        result = self.text("#result")
-        self.press("#dismiss", "Enter")
-        return result
-
-    def change(self, label, near="", **fields):
-        self.request_plan(label, near, **fields)
-        return self.confirm()
+        return super().confirm()
 
     def open_study(self, study):
         self.open(f"{WEB}/#{study}")
         self.wait_for_text(" / ", "#position")
-
-    def wait_for_row(self, *texts):
-        rows = lambda: self.evaluate("Array.from(document.querySelectorAll('main tr'), (row) => row.innerText)")
-        self.wait_until(lambda: any(all(text in row for text in texts) for row in rows()), f"a row with {texts}")
 
 
 def image(study, patient, number=1, **attributes):
@@ -163,15 +130,6 @@ def find_why_a_modality_fails(page):
     page.wait_for_text("CT9", "#durability")
 
 
-def drop_folder(page, folder):
-    page.open(f"{WEB}/#/import")
-    page.wait_for_text("Drop a folder")
-    box = page.get("#drop", "getBoundingClientRect().toJSON()")
-    data = {"items": [], "files": [str(Path(folder).resolve())], "dragOperationsMask": 1}
-    for kind in ["dragEnter", "dragOver", "drop"]:
-        page.call("Input.dispatchDragEvent", type=kind, x=box["x"] + 20, y=box["y"] + 20, data=data)
-
-
 def import_a_cd(page):
     outside = ANNA | {"PatientID": "X77", "StudyTime": "0800", "StudyID": "1", "StudyDescription": "Outside knee"}
     cd = FileSet()
@@ -181,7 +139,7 @@ def import_a_cd(page):
         cd.add("outside.dcm")
     cd.write("cd")
     Path("cd/README.TXT").write_text("Start VIEWER.EXE")
-    drop_folder(page, "cd")
+    page.drop("cd")
     page.wait_for_row("Berger, Anna", "X77", "Outside knee")
     page.wait_for_text("Ignored 2 files")
     page.activate("Find")
@@ -201,7 +159,7 @@ def import_a_cd(page):
 def returning_study_does_not_replace_its_original(page):
     Path("copy").mkdir()
     Path("copy/1.dcm").write_bytes(encode_dataset(instance(ANNA_STUDY, 1, ANNA, **bands(BANDS[::-1]))))
-    drop_folder(page, "copy")
+    page.drop("copy")
     page.activate("Keep the outside patient IDs")
     page.fill('#dialog [name="issuer"]', "OTHER")
     page.press("#continue", "Enter")
@@ -224,7 +182,7 @@ def resolve_conflicts(page):
     assert send_from("MR9", image(OMAR_STUDY, OMAR))
     open_conflict("Haddad, Omar")
     page.check("conflict")
-    assert "200" in page.request_plan("Correct", "Haddad", PatientID="200", PatientName="Haddad^Omar", reason="wrong worklist entry")
+    assert "200" in page.request_plan("Correct", "Haddad", PatientID="200", reason="wrong worklist entry")
     page.check("correction-plan")
     page.confirm()
 
@@ -283,10 +241,11 @@ def delete_and_restore_a_study(page):
 def place_and_release_a_hold(page):
     page.open_study(ANNA_STUDY)
     page.change("Hold", name="case-17")
-    page.wait_for("!document.querySelector('#dialog form')")
     assert page.evaluate("document.activeElement.innerText") == "Hold"
-    page.request_plan("Delete")
-    page.press("#confirm", "Enter")
+    page.activate("Close study")
+    page.click("#select-all")
+    page.activate("Delete")
+    page.wait_for_text("No study was deleted", "#dialog-error")
     page.wait_for_text("case-17", "#dialog-error")
     page.open(f"{WEB}/#/holds")
     page.wait_for_row("case-17", "Berger, Anna", "user/alice")

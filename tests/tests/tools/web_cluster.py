@@ -26,8 +26,8 @@ def wait_for_count(page, selector, count):
 def healthy_cluster(page):
     page.open(CONSOLE)
     for text in [
-        "OK: all",
-        "All data survives the loss of a site: yes",
+        "OK: All",
+        "All data survives the loss of a site.",
         "6 of 6 nodes up",
         "No backup has been reported",
         "× the logical size",
@@ -81,10 +81,11 @@ def outage_is_shown_before_its_symptoms(page):
     wait_for_count(page, "#health.bad", 1)
     page.wait_until(lambda: page.get(".checks li", "id") == "check-nodes", "the cause")
     page.wait_until(lambda: "docs/runbooks/" in page.get("#check-nodes", "textContent"), "the runbook")
+    page.wait_for_text("site-redundancy", "#check-nodes")
     page.check("outage")
     page.open(f"{CONSOLE}/#/topology")
     wait_for_count(page, ".topology .arc:not(.good)", 2)
-    page.wait_for_text("Site b cannot store")
+    page.wait_for_text("All studies are readable")
     page.check("outage-topology")
 
 
@@ -127,7 +128,7 @@ def old_health_report_is_withdrawn(page):
     # The requests of the page now hang instead of failing.
     signal_site("a", signal.SIGSTOP)
     CLEANUP.callback(signal_site, "a", signal.SIGCONT)
-    page.wait_for_text("UNKNOWN: there is no recent health report")
+    page.wait_for_text("UNKNOWN: There is no recent health report")
 
 
 def site_outage():

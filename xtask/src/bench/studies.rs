@@ -6,7 +6,10 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 
 use super::packs::provide_images;
-use crate::{build::Build, cache, prerequisites, tools};
+use crate::{
+    build::{Build, PRODUCT_BINARIES},
+    cache, prerequisites, tools,
+};
 
 #[derive(Args)]
 #[command(disable_help_flag = true)]
@@ -70,7 +73,7 @@ fn run_script(script: &str, out_dir: &str, options: &Options) -> anyhow::Result<
     {
         command.env("PACSVAULT_BENCH_DEBIAN_ROOT", provide_debian_root()?);
     }
-    Build::Benchmark.build_product()?;
+    Build::Benchmark.build_binaries(&[&PRODUCT_BINARIES[..], &["example-gateway"]].concat())?;
     command.arg("--binaries").arg(Build::Benchmark.bin_dir());
     command.arg("--out").arg(tools::target_dir().join(out_dir));
     command.arg("--images").arg(provide_images()?);

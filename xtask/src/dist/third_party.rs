@@ -36,7 +36,7 @@ The pacsvault binaries contain the Rust standard library (MIT OR Apache-2.0,
 copyright The Rust Project Contributors) and the crates listed below, including
 the C and C++ libraries that those crates bundle. The unmodified source code of
 each crate is available from https://crates.io under its name and version.
-The web application contains the npm package preact.
+The web application contains the npm packages preact and @zip.js/zip.js.
 
 Where a choice of licenses includes Apache-2.0, as it does for RocksDB, pacsvault
 uses the software under that license. This software is based in part on the work
@@ -70,13 +70,18 @@ impl Crates {
             !packages.is_empty(),
             "`cargo metadata` names no dependencies of {PRODUCT_CRATES:?}"
         );
-        packages.push(json!({
-            "name": "preact",
-            "version": "11.3.0",
-            "license": "MIT",
-            "registry": "npm",
-            "manifest_path": tools::root().join("core/web/assets/vendor/preact/README.md"),
-        }));
+        for (name, version, license, directory) in [
+            ("preact", "11.3.0", "MIT", "preact"),
+            ("@zip.js/zip.js", "2.54.0", "BSD-3-Clause", "zip.js"),
+        ] {
+            packages.push(json!({
+                "name": name,
+                "version": version,
+                "license": license,
+                "registry": "npm",
+                "manifest_path": tools::root().join(format!("core/web/assets/vendor/{directory}/README.md")),
+            }));
+        }
         let notices = render_notices(&packages)?;
         Ok(Self { packages, notices })
     }

@@ -1,12 +1,8 @@
 //! An application that uses the public gRPC API through the SDK.
 
-use std::mem;
-
 use anyhow::{Context, Result};
-use pacsvault_sdk::{
-    Client,
-    api::{RetrieveRequest, StoreHeader, retrieve_response::Part},
-};
+use futures::TryStreamExt;
+use pacsvault_sdk::{Builder, Client, Selection};
 use parking_lot::Mutex;
 
 use super::within;
@@ -48,44 +44,29 @@ impl Grpc {
             return Ok(client.clone());
         }
         let [ca_pem, certificate_pem] = files.clone();
-        let client = Client::new(pacsvault_sdk::Config {
-            endpoints: self.endpoints.clone(),
-            site: Some(self.site.clone()),
-            ca_pem,
-            certificate_pem,
-            key_pem: read(&self.credentials.key)?,
-        })?;
+        let client = Builder::new(&self.endpoints)
+            .site(&self.site)
+            .tenant(&self.credentials.tenant)
+            .tls(ca_pem, certificate_pem, read(&self.credentials.key)?)
+            .connect_lazy()?;
         *current = Some((files, client.clone()));
         Ok(client)
     }
 
     /// Stores an instance. The SDK verifies its receipt.
     pub async fn store(&self, instance: &Instance) -> Result<()> {
-        let header = StoreHeader {
-            tenant: self.credentials.tenant.clone(),
-            ..StoreHeader::default()
-        };
         let client = self.client()?;
-        let request = client.store_bytes(header, instance.to_file());
-        within(self.config.timeout, request).await??;
+        let file = instance.to_file();
+        within(self.config.timeout, client.store(&file[..]).into_future()).await??;
         Ok(())
     }
 
     /// Adds each complete instance to `received`, even if the retrieval then fails.
     pub async fn retrieve(&self, study: &Study, received: &mut Vec<Observation>) -> Result<()> {
         let client = self.client()?;
-        let mut retrieval = client.retrieve(RetrieveRequest {
-            tenant: self.credentials.tenant.clone(),
-            study: study.uid.clone(),
-            ..RetrieveRequest::default()
-        });
-        let mut file = Vec::new();
-        while let Some(part) = within(self.config.timeout, retrieval.next()).await?? {
-            match part {
-                Part::Start(_) => file.clear(),
-                Part::Data(data) => file.extend_from_slice(&data),
-                Part::End(_) => received.push(Observation::of_file(&mem::take(&mut file).into())),
-            }
+        let mut instances = client.retrieve(Selection::study(&study.uid));
+        while let Some(instance) = within(self.config.timeout, instances.try_next()).await?? {
+            received.push(Observation::of_file(&instance.file));
         }
         Ok(())
     }

@@ -50,13 +50,13 @@ pub async fn run(context: &Context, args: Dev) -> Result<(), Failure> {
             ));
         }
         let data_dir = args.data_dir.as_deref();
-        return Ok(supervisor::run(data_dir, args.base_port, listen, &on_event).await?);
+        return Ok(supervisor::run(data_dir, args.base_port, listen, args.empty, &on_event).await?);
     };
-    if args.base_port.is_some() || args.bind.is_some() {
-        return Err(
-            Failure::usage("--base-port and --bind cannot be combined with a subcommand")
-                .with_hint("select a running cluster with --data-dir"),
-        );
+    if args.base_port.is_some() || args.bind.is_some() || args.empty {
+        return Err(Failure::usage(
+            "--base-port, --bind and --empty cannot be combined with a subcommand",
+        )
+        .with_hint("select a running cluster with --data-dir"));
     }
     let data_dir = select_cluster(context, args.data_dir)?;
     match command {
@@ -235,8 +235,11 @@ impl Report for ClusterSummary<'_> {
         match self.startup {
             Some(startup) => format!(
                 "The cluster is ready after {:.1} s. It runs on one machine, so do not store real \
-                 patient data in it.\n\n{summary}\n\nPress Ctrl-C to stop the cluster.",
-                startup.as_secs_f64()
+                 patient data in it.\n\n{summary}\n\n{}Press Ctrl-C to stop the cluster.",
+                startup.as_secs_f64(),
+                self.info.sign_in_link.as_ref().map_or_else(String::new, |link| {
+                    format!("Open this link to sign in as the administrator. It works once:\n\n  {link}\n\n")
+                })
             ),
             None => format!("{summary}\n\n{}", summary::process_table(self.info)),
         }

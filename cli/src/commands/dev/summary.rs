@@ -38,6 +38,10 @@ pub fn examples(info: &ClusterInfo, needs_export: bool) -> Vec<(&'static str, St
     }
     examples.extend([
         (
+            "Print a new sign-in link for the web application",
+            format!("pacsvault access login --web {}", info.web_url),
+        ),
+        (
             "Store a synthetic study",
             "pacsvault study generate first-study --slices 20 --seed 101 && pacsvault study put \
              first-study"
@@ -99,6 +103,9 @@ pub fn summary(info: &ClusterInfo, needs_export: bool) -> String {
             path_text(&info.data_dir)
         ),
     ];
+    if let Some(path) = &info.sample_cd {
+        lines.push(format!("  CD to import    {}", path_text(path)));
+    }
     if let Some(token) = &info.web_token {
         lines.push(format!("  Web token       {token}"));
     }

@@ -10,6 +10,7 @@ use pacsvault_model::{
 use pacsvault_ports::peer::{Class, ErrorCode, ListScope};
 use serde_json::{Value, json};
 
+use crate::commands::shared::study_names::StudyNames;
 use crate::{
     commands::shared::{
         destructive::{execute_or_request_approval, request_deletion},
@@ -109,12 +110,20 @@ async fn delete_study(
             .sum::<u64>(),
         "object",
     );
+    let name = StudyNames::load(context.out, client, [study.as_str()])
+        .await
+        .describe(&study);
     if !yes {
+        if !context.out.json {
+            context
+                .out
+                .print_line(format!("This would delete the study {name}."));
+        }
         return Err(confirmation_required(&objects));
     }
     execute_or_request_approval(context, client, &plan.steps).await?;
     let message = format!(
-        "Deleted study {study} with {objects}. Run `pacsvault retention trash list` to see how long it \
+        "Deleted study {name} with {objects}. Run `pacsvault retention trash list` to see how long it \
          remains restorable."
     );
     report_done(context.out, message)

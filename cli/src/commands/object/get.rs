@@ -24,7 +24,7 @@ use pacsvault_transfer::download::{Content, Download, Summary, Target, find_scop
 use pacsvault_view::buckets::is_delete_marker;
 use serde_json::{Value, json};
 
-use super::transfer::TransferBar;
+use super::transfer::{Studies, TransferBar};
 use crate::{
     commands::shared::view::outgoing_view,
     context::Context,
@@ -201,10 +201,15 @@ async fn download_objects(
         ));
     }
 
+    let mut studies = Studies::default();
+    for version in &versions {
+        studies.add(&version.key());
+    }
     let download = Download::plan(client, versions, args.all_versions, view.as_ref()).await?;
     let bar = TransferBar(context.out.bytes_bar(download.size_bytes()));
     let print_result = |version: &CommittedVersion, path: &Path, result| {
         bar.0.suspend(|| match result {
+            Ok(_) if !context.out.json && version.key().is_instance() => {}
             Ok(size_bytes) => context.out.print(&FileSaved {
                 version,
                 path,
@@ -223,6 +228,12 @@ async fn download_objects(
         .await;
     bar.0.finish_and_clear();
     context.out.print(&summary);
+    studies.print(context.out, client).await;
+    if !context.out.json {
+        context
+            .out
+            .print_line(format!("The files are in {}", path_text(out)));
+    }
     if summary.rejected > 0 && !context.out.json {
         eprint_line(format!(
             "note: skipped {}; add --original to retrieve them",

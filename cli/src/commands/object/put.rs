@@ -1,13 +1,13 @@
 //! The `study put` and `object put` commands, which store files and directories.
 
-use std::path::Path;
+use std::{collections::BTreeSet, path::Path};
 
 use pacsvault_model::ids::Collection;
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_transfer::upload::{Options, Outcome, Stored, Summary, Upload};
 use serde_json::{Value, json};
 
-use super::transfer::TransferBar;
+use super::transfer::{Studies, TransferBar};
 use crate::{
     context::Context,
     failure::{ExitStatus, Failure},
@@ -25,14 +25,28 @@ pub async fn run(context: &Context, options: Options) -> Result<(), Failure> {
     }
     let upload = Upload::prepare(&options)?;
     let bar = TransferBar(out.bytes_bar(upload.size_bytes()));
+    let mut studies = Studies::default();
+    let mut guarantees = BTreeSet::new();
     let summary = upload
         .run(&client, &bar, |path, outcome| {
+            if let Outcome::Stored(stored) = &outcome
+                && studies.add(&stored.output.receipt.key)
+            {
+                guarantees.insert(failures(&stored.output.receipt.durability).join("; "));
+            }
             bar.0.suspend(|| print_outcome(out, path, outcome))
         })
         .await;
     bar.0.finish_and_clear();
     let summary = summary?;
     out.print(&summary);
+    studies.print(out, &client).await;
+    if !out.json && !guarantees.is_empty() {
+        out.print_line(format!(
+            "Failures tolerated: {}",
+            Vec::from_iter(guarantees).join(", or ")
+        ));
+    }
     check_complete(&summary)
 }
 
@@ -51,7 +65,9 @@ fn print_outcome(out: Output, path: &Path, outcome: Outcome) {
 }
 
 fn print_stored(out: Output, path: &Path, stored: Stored) {
-    out.print(&FileStored::new(path, &stored));
+    if out.json || !stored.output.receipt.key.is_instance() {
+        out.print(&FileStored::new(path, &stored));
+    }
     let Stored {
         output,
         receipt_file,
@@ -321,7 +337,10 @@ impl Report for Summary {
                 patient_mismatches,
                 "with a different patient than the rest of the study",
             ),
-            (degraded, "degraded"),
+            (
+                degraded,
+                "DEGRADED: below the durability target until repair completes",
+            ),
             (skipped, "skipped"),
             (failed, "FAILED"),
             (unknown, "with an unknown outcome"),

@@ -10,13 +10,13 @@ use pacsvault_model::{
 use pacsvault_ports::peer::{Class, ErrorCode};
 use serde_json::{Value, json};
 
+use crate::commands::shared::study_names::print_study_records;
 use crate::{
     commands::shared::jobs,
     context::Context,
     failure::Failure,
     output::{
-        Output, Report, count_text, eprint_line, print_records, report_done, report_dry_run,
-        size_text, time_text,
+        Output, Report, count_text, eprint_line, report_done, report_dry_run, size_text, time_text,
     },
     resolve::object::parse_key,
 };
@@ -56,7 +56,7 @@ pub async fn run(context: &Context, args: Restore) -> Result<(), Failure> {
             format!("Nothing to restore: there are no changes since {timestamp}."),
         );
     }
-    print_plan(out, &plan);
+    print_plan(out, &client, &plan).await;
     let total = |count: fn(v1::ContentChanges) -> u64| {
         plan.items
             .iter()
@@ -169,7 +169,7 @@ async fn restore_version(
     )
 }
 
-fn print_plan(out: Output, plan: &Plan) {
+async fn print_plan(out: Output, client: &pacsvault_client::Client, plan: &Plan) {
     let row_count = if out.json { usize::MAX } else { MAX_PLAN_ROWS };
     let rows = plan.statuses().take(row_count).map(|(status, item)| {
         let changes = item.changes.unwrap_or_default();
@@ -184,8 +184,9 @@ fn print_plan(out: Output, plan: &Plan) {
             "identity_changes": item.identity_changes,
         })
     });
-    print_records(
+    print_study_records(
         out,
+        client,
         &[
             "scope",
             "deleted",
@@ -196,7 +197,8 @@ fn print_plan(out: Output, plan: &Plan) {
             "identity_changes",
         ],
         rows,
-    );
+    )
+    .await;
     if row_count < plan.items.len() {
         out.print_line(format!(
             "... and {} more; use --json to list all of them",

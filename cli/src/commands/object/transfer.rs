@@ -1,12 +1,17 @@
-//! The progress bar and the error messages of uploads and downloads.
+//! The progress bar, the summary and the error messages of uploads and downloads.
+
+use std::collections::BTreeMap;
 
 use indicatif::ProgressBar;
+use pacsvault_client::Client;
+use pacsvault_model::ids::ObjectKey;
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_transfer::{Error, Progress};
 
 use crate::{
+    commands::shared::study_names::StudyNames,
     failure::{ExitStatus, Failure},
-    output::path_text,
+    output::{Output, count_text, path_text},
 };
 
 const STORE_AS_DOCUMENT_HINT: &str = "to store the file without parsing it, run `pacsvault object \
@@ -26,6 +31,50 @@ impl Progress for TransferBar {
 
     fn rewind(&self, bytes: u64) {
         self.0.dec(bytes);
+    }
+}
+
+/// The number of instances that were transferred, for the first studies of a transfer.
+#[derive(Default)]
+pub struct Studies {
+    instance_counts: BTreeMap<String, u64>,
+    has_others: bool,
+}
+
+impl Studies {
+    const LISTED_MAX: usize = 20;
+
+    /// Counts `key` if it is an instance, and returns whether it is.
+    pub fn add(&mut self, key: &ObjectKey) -> bool {
+        let Some(study) = key.study().filter(|_| key.is_instance()) else {
+            return false;
+        };
+        if self.instance_counts.len() < Self::LISTED_MAX
+            || self.instance_counts.contains_key(study.as_str())
+        {
+            *self.instance_counts.entry(study.to_string()).or_default() += 1;
+        } else {
+            self.has_others = true;
+        }
+        true
+    }
+
+    pub async fn print(&self, out: Output, client: &Client) {
+        if out.json {
+            return;
+        }
+        let names =
+            StudyNames::load(out, client, self.instance_counts.keys().map(String::as_str)).await;
+        for (study, count) in &self.instance_counts {
+            out.print_line(format!(
+                "  {}: {}",
+                names.describe(study),
+                count_text(*count, "instance")
+            ));
+        }
+        if self.has_others {
+            out.print_line("  and other studies");
+        }
     }
 }
 

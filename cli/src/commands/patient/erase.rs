@@ -1,12 +1,12 @@
 //! The `patient erase` command.
 
 use pacsvault_cli_args::ErasureWait;
-use pacsvault_client::curation::patient::with_patients;
 use pacsvault_client::jobs::plan_request;
 use pacsvault_model::wire::v1::JobKind;
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::json;
 
+use crate::commands::shared::study_names::with_study;
 use crate::{
     commands::shared::{
         erasure::{erased_studies, report_started, require_complete},
@@ -36,11 +36,19 @@ pub async fn run(
             "trashed": status.trashed,
             "blocked_by": item.blocked_by,
         });
-        with_patients(row, &status.patients, out.json)
+        with_study(row, status, out)
     });
     print_records(
         out,
-        &["study", "patients", "objects", "trashed", "blocked_by"],
+        &[
+            "study",
+            "patients",
+            "study_date",
+            "description",
+            "objects",
+            "trashed",
+            "blocked_by",
+        ],
         rows,
     );
     if let Err(failure) = plan.check_unblocked()

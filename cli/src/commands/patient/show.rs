@@ -1,10 +1,11 @@
 //! The `patient show` command.
 
-use pacsvault_client::curation::patient::{label_text, with_patient, with_patients};
+use pacsvault_client::curation::patient::{label_text, with_patient};
 use pacsvault_model::wire::v1;
 use serde_json::{Value, json};
 
 use super::lookup::describe_survivor;
+use crate::commands::shared::study_names::with_study;
 use crate::{
     commands::shared::retention_status::fetch_patient_statuses,
     context::Context,
@@ -13,7 +14,15 @@ use crate::{
 };
 
 const DEMOGRAPHICS_FIELDS: [&str; 5] = ["state", "patient", "name", "birth_date", "sex"];
-const STUDY_FIELDS: [&str; 5] = ["study", "patients", "objects", "trashed", "holds"];
+const STUDY_FIELDS: [&str; 7] = [
+    "study",
+    "patients",
+    "study_date",
+    "description",
+    "objects",
+    "trashed",
+    "holds",
+];
 const HISTORY_FIELDS: [&str; 8] = [
     "time",
     "changed_by",
@@ -92,7 +101,7 @@ fn study_row(out: Output, status: &v1::RetentionStatus) -> Value {
         "trashed": status.trashed,
         "holds": Vec::from_iter(status.holds.iter().map(|hold| &hold.name)),
     });
-    with_patients(row, &status.patients, out.json)
+    with_study(row, status, out)
 }
 
 /// Returns the state of `patient` after each change, together with the time of the change.

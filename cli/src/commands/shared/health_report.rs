@@ -5,10 +5,10 @@ use std::time::Duration;
 use pacsvault_client::Client;
 use pacsvault_health::unreachable_report;
 use pacsvault_model::wire::v1::{
-    GatewayHealth, HealthCheck, HealthReport, HealthStatus, LinkHealth,
+    GatewayHealth, Headline, HealthCheck, HealthReport, HealthStatus, LinkHealth,
 };
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
-use pacsvault_view::health::{Problems, status_name};
+use pacsvault_view::health::status_name;
 
 use crate::{
     failure::Failure,
@@ -52,27 +52,23 @@ pub async fn fetch(client: &Client) -> Result<HealthReport, RequestError> {
     }
 }
 
-/// Fails with the names of the failing checks unless the health is OK.
+/// Fails unless the health is OK.
 pub fn ensure_ok(report: &HealthReport) -> Result<(), Failure> {
     if report.status() == HealthStatus::Ok {
         return Ok(());
     }
-    let message = format!("the health of the cluster is {}", headline(report));
+    let message = format!(
+        "the health of the cluster is {}",
+        status_label(report.status())
+    );
     Err(Failure::new(ErrorCode::Unhealthy, message)
         .with_hint("run `pacsvault health` for the causes and the next steps"))
 }
 
-/// Summarizes the report in one line, such as `WARNING: links, clocks`.
+/// Summarizes the report in one line: the status, the cause and the effect.
 pub fn headline(report: &HealthReport) -> String {
-    let status = status_label(report.status());
-    let mut text = if report.status() == HealthStatus::Ok {
-        format!("{status}: all {} checks pass", report.checks.len())
-    } else {
-        format!(
-            "{status}: {}",
-            check_names(&Problems::from_report(report).primary)
-        )
-    };
+    let Headline { cause, effect, .. } = report.headline.clone().unwrap_or_default();
+    let mut text = format!("{}: {cause} {effect}", status_label(report.status()));
     if !report.maintenance.is_empty() {
         text += &format!(" (in maintenance: {})", report.maintenance.join(", "));
     }
@@ -181,6 +177,13 @@ pub mod tests {
             impact: "Writes are slow.".to_owned(),
             next_step: "Check the network.".to_owned(),
             runbook: "docs/runbooks/slow-link.md".to_owned(),
+            caused_by: String::new(),
+        };
+        let consequence = HealthCheck {
+            name: "site-writes".to_owned(),
+            summary: "Site east cannot store.".to_owned(),
+            caused_by: failing.name.clone(),
+            ..failing.clone()
         };
         let passing = HealthCheck {
             name: "quorum".to_owned(),
@@ -190,7 +193,12 @@ pub mod tests {
         HealthReport {
             status: HealthStatus::Warning.into(),
             evaluated_by: "east-1".to_owned(),
-            checks: vec![failing, passing],
+            headline: Some(Headline {
+                cause: failing.summary.clone(),
+                effect: "All studies are readable.".to_owned(),
+                next_step: failing.next_step.clone(),
+            }),
+            checks: vec![failing, consequence, passing],
             sites: vec![SiteHealth {
                 site: "east".to_owned(),
                 can_store: Some(false),

@@ -10,6 +10,7 @@ pub mod jobs;
 pub mod keyring;
 pub mod overview;
 pub mod retention_status;
+pub mod study_names;
 pub mod version;
 pub mod view;
 pub mod write_outage;

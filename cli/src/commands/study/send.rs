@@ -3,6 +3,7 @@
 use pacsvault_client::jobs::{progress, send_step};
 use pacsvault_model::{ids::Uid, wire::v1::JobKind};
 
+use crate::commands::shared::study_names::StudyNames;
 use crate::{
     commands::shared::jobs,
     context::Context,
@@ -20,8 +21,14 @@ pub async fn run(
     let step = send_step(&client, study, peer, through);
     let ended = jobs::run(context, &client, JobKind::Send, &[step]).await?;
     let count: u64 = ended.iter().map(|job| progress(job).0).sum();
+    let name = StudyNames::load(context.out, &client, [study.as_str()])
+        .await
+        .describe(study.as_str());
     report_done(
         context.out,
-        format!("Sent {} to {peer}.", count_text(count, "instance")),
+        format!(
+            "Sent {} of {name} to {peer}.",
+            count_text(count, "instance")
+        ),
     )
 }

@@ -92,12 +92,16 @@ fn check_placement(layout: &Layout, profile: &Profile, findings: &mut Findings) 
     match Placer::new(layout, profile, &BTreeSet::new()) {
         Ok(placer) if !placer.is_degraded() => {}
         Ok(_) => match check_achievable(profile, &Topology::after_drain(layout)) {
-            Ok(()) => findings.warning(format!(
-                "new writes cannot meet the durability target of profile {} ({})",
-                profile.name, profile.durability_target
-            )),
+            Ok(()) => {
+                findings.warning(format!(
+                    "new writes cannot meet the durability target of profile {} ({})",
+                    profile.name, profile.durability_target
+                ));
+            }
             // The return of the unavailable nodes would not resolve this.
-            Err(shortfall) => findings.critical(shortfall.to_string()),
+            Err(shortfall) => findings
+                .critical(shortfall.to_string())
+                .advise("add nodes or volumes, or change the profile"),
         },
         // Packing and tiering wait for such a profile, so clients are not affected.
         Err(error) if profile.media.uses_object_storage() => {
@@ -106,7 +110,9 @@ fn check_placement(layout: &Layout, profile: &Profile, findings: &mut Findings) 
                 profile.name
             ));
         }
-        Err(error) => findings.critical(format!("new writes are rejected: {error}")),
+        Err(error) => {
+            findings.critical(format!("new writes are rejected: {error}"));
+        }
     }
 }
 

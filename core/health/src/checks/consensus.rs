@@ -63,10 +63,12 @@ pub(crate) fn catalog_replicas(evidence: &ClusterEvidence, findings: &mut Findin
         match &node.process.catalog {
             None => findings.unknown(format!("node {name} has not read the catalog recently")),
             Some(probe) if probe.error_code.is_empty() => {}
-            Some(probe) => findings.warning(format!(
-                "node {name} cannot confirm with the leader that its replica is current [{}]",
-                probe.error_code
-            )),
+            Some(probe) => {
+                findings.warning(format!(
+                    "node {name} cannot confirm with the leader that its replica is current [{}]",
+                    probe.error_code
+                ));
+            }
         }
     }
 }

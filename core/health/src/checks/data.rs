@@ -52,10 +52,12 @@ pub(crate) fn repair(evidence: &ClusterEvidence, findings: &mut Findings) {
         findings.critical(format!(
             "stripes that could not be repaired are quarantined ({} in total)",
             data.quarantined_stripes
-        ));
+        )).advise("fix the disks that the repair status names, and run `pacsvault storage repair retry`");
     }
     if data.repair_paused {
-        findings.warning("repair is paused; resume it with `pacsvault storage repair resume`");
+        findings
+            .warning("repair is paused")
+            .advise("run `pacsvault storage repair resume`");
     }
     if describe_amount(data.below_target).is_none() {
         return;

@@ -7,6 +7,7 @@ use pacsvault_model::{
     wire::v1::{self, HealthStatus},
 };
 
+use super::warnings::is_work_item;
 use crate::{
     ClusterEvidence,
     findings::{Findings, bounded},
@@ -153,7 +154,11 @@ pub(crate) fn gateways(
                 HealthStatus::Critical
             };
             let text = format!("gateway {} {problem}", gateway.name);
-            findings.add_unless_expected(gateway.is_in_maintenance(evidence), status, text);
+            let finding =
+                findings.add_unless_expected(gateway.is_in_maintenance(evidence), status, text);
+            if gateway.recent_heartbeat().is_none() {
+                finding.advise("start the gateway, or check its network. If it no longer exists, run `pacsvault gateway forget`");
+            }
             result.set_status(status);
             result.problem = problem;
         } else if let Some(warning) = gateway.recent_heartbeat().and_then(first_warning) {
@@ -186,5 +191,6 @@ fn describe(gateway: &Gateway<'_>) -> v1::GatewayHealth {
 }
 
 fn first_warning(heartbeat: &v1::GatewayHeartbeat) -> Option<&v1::Warning> {
-    heartbeat.evidence.as_ref()?.warnings.first()
+    let mut warnings = heartbeat.evidence.as_ref()?.warnings.iter();
+    warnings.find(|warning| !is_work_item(warning))
 }

@@ -41,7 +41,9 @@ pub(crate) fn keyrings(
     for (subject, generation) in &catalog.client_key_generations {
         if *generation < newest {
             let text = format!("{subject} receives key generation {newest} when it next runs");
-            findings.add(HealthStatus::Warning, text);
+            findings
+                .warning(text)
+                .advise("run that job or application, or block it if it is no longer used");
             report.awaited_keyrings.push(subject.clone());
         }
     }

@@ -55,9 +55,9 @@ pub(crate) fn links(evidence: &ClusterEvidence, findings: &mut Findings) -> Vec<
             }
             results.push(result);
         } else {
-            link.problems
-                .iter()
-                .for_each(|problem| findings.warning(problem));
+            for problem in &link.problems {
+                findings.warning(problem);
+            }
         }
     }
     results

@@ -180,7 +180,9 @@ fn check_writes(
                 "the loss of site {site} would leave {remaining} of {total} voters, which is not a \
                  quorum"
             );
-            findings.add(status, text);
+            findings.add(status, text).advise(
+                "restore the unavailable voters, or add a node or a witness in another site",
+            );
         } else if after.place(profile).is_err() {
             // Either the topology is a deliberate choice, or another check reports the cause.
             let text = format!(

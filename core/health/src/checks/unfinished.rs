@@ -14,24 +14,26 @@ pub(crate) fn unfinished_operations(evidence: &ClusterEvidence, findings: &mut F
         return;
     };
     if data.recovery_in_progress {
-        findings.critical(format!(
-            "a disaster recovery has not finished [{}]; unless it is still running, run `pacsvault \
-             backup recover` again",
-            ErrorCode::RecoveryIncomplete
-        ));
+        findings
+            .critical(format!(
+                "a disaster recovery has not finished [{}]",
+                ErrorCode::RecoveryIncomplete
+            ))
+            .advise("unless it is still running, run `pacsvault backup recover` again");
     }
     if data.versions_with_old_keys > 0 {
-        findings.warning(format!(
-            "a key rotation has not finished, because object versions still use an older key \
-             generation ({} in total); follow it with `pacsvault security key status`",
-            data.versions_with_old_keys
-        ));
+        findings
+            .warning(format!(
+                "a key rotation has not finished, because object versions still use an older key \
+             generation ({} in total)",
+                data.versions_with_old_keys
+            ))
+            .advise("follow it with `pacsvault security key status`");
     }
     if data.rewrites_delayed {
-        findings.warning(
-            "a re-encoding or a tier transition is delayed; `pacsvault storage repair status` shows the \
-             reason",
-        );
+        findings
+            .warning("a re-encoding or a tier transition is delayed")
+            .advise("find the reason with `pacsvault storage repair status`");
     }
 }
 
@@ -39,19 +41,24 @@ fn drains(evidence: &ClusterEvidence, findings: &mut Findings) {
     for node in evidence.members() {
         let name = &node.name;
         if node.draining {
-            findings.warning(format!(
-                "node {name} is being drained; run `pacsvault node remove {name}` when it is \
+            findings
+                .warning(format!("node {name} is being drained"))
+                .advise(format!(
+                    "run `pacsvault node remove {name}` when it is \
                  empty, or cancel with `pacsvault node undrain {name}`"
-            ));
+                ));
             continue;
         }
         for volume in evidence.layout.volumes.values() {
             if volume.node == node.id && volume.draining && volume.state != VolumeState::Fenced {
-                findings.warning(format!(
-                    "volume {} on node {name} is being drained; fence it when it is empty, or \
-                     cancel with `pacsvault node volume undrain`",
-                    volume.id
-                ));
+                findings
+                    .warning(format!(
+                        "volume {} on node {name} is being drained",
+                        volume.id
+                    ))
+                    .advise(
+                        "fence it when it is empty, or cancel with `pacsvault node volume undrain`",
+                    );
             }
         }
     }
@@ -71,9 +78,11 @@ fn upgrade(evidence: &ClusterEvidence, findings: &mut Findings) {
             .iter()
             .map(|(version, names)| format!("{version} on {}", names.join(", ")))
             .collect();
-        findings.warning(format!(
-            "an upgrade has not finished, because the nodes run different versions: {}",
-            groups.join("; ")
-        ));
+        findings
+            .warning(format!(
+                "an upgrade has not finished, because the nodes run different versions: {}",
+                groups.join("; ")
+            ))
+            .advise("upgrade the remaining nodes, one at a time");
     }
 }

@@ -242,9 +242,74 @@ fn every_check_can_fail() {
         fixture.inject_fault(check);
         let result = fixture.result(check);
         assert!(result.status() >= HealthStatus::Warning, "{result:?}");
-        assert_eq!(result.next_step, check.spec().next_step);
+        assert!(!result.next_step.is_empty(), "{result:?}");
         assert!(fixture.report().status() >= result.status());
     }
+}
+
+#[test]
+fn site_outage_is_one_cause_with_its_effect() {
+    let mut fixture = Fixture::healthy();
+    for id in [4, 5] {
+        fixture.member(id).state = NodeState::Down;
+        fixture.0.nodes.insert(NodeId(id), Err(timeout_error()));
+    }
+    fixture.data().below_target = SOME_DATA;
+    fixture.data().node_failures_tolerated = Some(0);
+    let report = fixture.report();
+    let headline = report.headline.expect("a headline");
+    assert_eq!(headline.cause, "Site site-2 is down.");
+    assert_eq!(
+        headline.effect,
+        "All studies are readable, and the other sites accept images. Data does not survive another failure until site site-2 returns."
+    );
+    let failed = report.checks[1..]
+        .iter()
+        .filter(|check| check.status() >= HealthStatus::Warning);
+    assert!(
+        failed.clone().count() > 1 && failed.clone().all(|check| check.caused_by == "nodes"),
+        "{:?}",
+        report.checks
+    );
+
+    fixture.0.nodes.insert(NodeId(1), Err(timeout_error()));
+    let headline = fixture.report().headline.expect("a headline");
+    assert!(
+        headline.cause.contains("node-1") && headline.next_step.starts_with("Start node node-1")
+    );
+
+    fixture.data().unreadable = SOME_DATA;
+    assert!(
+        fixture
+            .report()
+            .headline
+            .expect("a headline")
+            .effect
+            .contains("cannot be read")
+    );
+}
+
+#[test]
+fn next_step_belongs_to_the_finding() {
+    let mut fixture = Fixture::healthy();
+    fixture.warn(ErrorCode::DataDirFull);
+    fixture.node(FOLLOWER).process.warnings[0].action = "enlarge the catalog disk".to_owned();
+    assert_eq!(
+        fixture.report().headline.expect("a headline").next_step,
+        "Enlarge the catalog disk."
+    );
+}
+
+#[test]
+fn work_items_do_not_affect_the_health() {
+    let mut fixture = Fixture::healthy();
+    fixture.warn(ErrorCode::PeerFailing);
+    fixture.warn(ErrorCode::JobIncomplete);
+    let report = fixture.report();
+    assert_eq!(
+        (report.status(), report.work_items.len()),
+        (HealthStatus::Ok, 2)
+    );
 }
 
 #[test]
@@ -444,6 +509,14 @@ fn voter_with_a_failed_replica_does_not_count() {
         HealthStatus::Warning,
         "1 of 3 voters",
     );
+    assert!(
+        fixture
+            .report()
+            .headline
+            .expect("a headline")
+            .effect
+            .ends_with("the service could stop.")
+    );
 }
 
 #[test]
@@ -470,12 +543,13 @@ fn every_unfinished_operation_is_named() {
     fixture.member(1).draining = true;
     fixture.node(2).status.binary_version = "1.1.0".to_owned();
     let check = Check::UnfinishedOperations;
-    fixture.assert_result(check, HealthStatus::Critical, "backup recover");
+    fixture.assert_result(check, HealthStatus::Critical, "disaster recovery");
+    assert!(fixture.result(check).next_step.contains("backup recover"));
     let details = fixture.result(check).details.concat();
     for text in [
         "key rotation",
         "re-encoding",
-        "undrain node-1",
+        "node-1 is being drained",
         "1.1.0 on node-2",
     ] {
         assert!(details.contains(text), "{details}");

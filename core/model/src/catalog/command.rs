@@ -610,6 +610,10 @@ pub enum GovernanceCommand {
     Emergency(Tenant, Pseudonym, Bytes),
     /// Revokes the browser session or the ID token with this digest.
     EndSession(Digest),
+    /// Creates a sign-in link whose secret has this digest.
+    CreateSignIn(Digest),
+    /// Exchanges a sign-in link for the session whose token has the digest `session`.
+    RedeemSignIn { secret: [u8; 32], session: Digest },
     /// Ends a security warning.
     Acknowledge(v1::Alarm),
     /// Changes patient identities, rejects instances or closes a conflict.
@@ -681,6 +685,8 @@ impl GovernanceCommand {
             | Self::BeginMigration { .. }
             | Self::Emergency(..)
             | Self::EndSession(_)
+            | Self::CreateSignIn(_)
+            | Self::RedeemSignIn { .. }
             | Self::Acknowledge(_)
             | Self::Identity(_)
             | Self::Share(_)

@@ -121,6 +121,13 @@ impl From<&GovernanceCommand> for v1::GovernanceCommand {
                 kind: Some(kind.clone()),
             }),
             GovernanceCommand::EndSession(digest) => Kind::EndSession(copy_bytes(&digest.0)),
+            GovernanceCommand::CreateSignIn(digest) => Kind::CreateSignIn(copy_bytes(&digest.0)),
+            GovernanceCommand::RedeemSignIn { secret, session } => {
+                Kind::RedeemSignIn(v1::RedeemSignIn {
+                    secret: copy_bytes(&secret),
+                    session: copy_bytes(&session.0),
+                })
+            }
             GovernanceCommand::Acknowledge(alarm) => Kind::Acknowledge(alarm),
             GovernanceCommand::ResumeDeletions(tenant) => Kind::Resume(tenant.to_string()),
             GovernanceCommand::BeginMigration { study, acquired_at } => {
@@ -238,6 +245,13 @@ impl TryFrom<v1::GovernanceCommand> for GovernanceCommand {
             Kind::ChangeConfig(body) => Self::ChangeConfig(ConfigChange(body)),
             Kind::Host(body) => Self::Host(required("host", body.kind)?),
             Kind::EndSession(body) => Self::EndSession(Digest(parse_fixed("end_session", &body)?)),
+            Kind::CreateSignIn(body) => {
+                Self::CreateSignIn(Digest(parse_fixed("create_sign_in", &body)?))
+            }
+            Kind::RedeemSignIn(body) => Self::RedeemSignIn {
+                secret: parse_fixed("secret", &body.secret)?,
+                session: Digest(parse_fixed("session", &body.session)?),
+            },
             Kind::Acknowledge(body) => Self::Acknowledge(body),
             Kind::Resume(body) => Self::ResumeDeletions(parse_text("resume", &body)?),
             Kind::BeginMigration(body) => Self::BeginMigration {

@@ -223,6 +223,29 @@ pub struct Find {
     pub freshness: Freshness,
 }
 
+impl Find {
+    /// Returns a linearizable search for a first page of up to `rows_max` rows, in the default order.
+    pub fn new(
+        tenant: &Tenant,
+        level: FindLevel,
+        filters: Vec<Attribute>,
+        rows_max: usize,
+    ) -> Self {
+        Self {
+            tenant: tenant.clone(),
+            level,
+            filters,
+            fuzzy: false,
+            order: None,
+            skip_rows: 0,
+            page_token: Vec::new(),
+            page_size: rows_max.min(pacsvault_model::limits::LIST_ROWS_MAX),
+            count: false,
+            freshness: Freshness::Linearizable,
+        }
+    }
+}
+
 /// One page of search results.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct FindPage {

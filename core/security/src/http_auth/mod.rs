@@ -35,6 +35,8 @@ use pacsvault_model::networks::Networks;
 use pacsvault_model::{
     ids::{Digest, WallMillis},
     origin::Endpoint,
+    policy::token_digest,
+    sign_in::SESSION_PREFIX,
     wire::v1::Oidc,
 };
 use pacsvault_ports::{
@@ -244,7 +246,8 @@ pub struct SignInRedirect {
 pub struct SignOut {
     /// The values of the `Set-Cookie` headers that delete its cookies.
     pub cookies: Vec<String>,
-    pub session: Option<Digest>,
+    /// The digests of the session and of its token. Empty if there was no session.
+    pub digests: Vec<Digest>,
     pub tokens: Option<Tokens>,
 }
 
@@ -380,6 +383,7 @@ impl HttpAuthenticator {
         }
         match self.session_credential(request, now)? {
             Some(SessionCredential::User(tokens)) => actor.token = tokens.id_token,
+            Some(SessionCredential::Link(token)) => actor.token = token,
             Some(SessionCredential::SharedToken(_)) => {
                 actor.client = format!("{}/token", self.interface);
             }
@@ -448,6 +452,31 @@ impl HttpAuthenticator {
         })
     }
 
+    /// Starts the session of a sign-in link. `redeem` registers the digest of its token with the cluster.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `redeem` does, or if the client is throttled.
+    pub async fn sign_in_with_link<F: Future<Output = Result<(), RequestError>>>(
+        &self,
+        request: &WebRequest,
+        redeem: impl FnOnce(Digest) -> F,
+        now: WallMillis,
+    ) -> Result<SignInRedirect, HttpAuthError> {
+        self.throttle(&self.oidc_throttle, request, Attempt::Counted, now)?;
+        let token = format!("{SESSION_PREFIX}{}", generate_token());
+        redeem(token_digest(&token)).await.map_err(|error| {
+            if error.class == Class::Reject {
+                self.report(request.source.address, Reason::InvalidToken);
+            }
+            HttpAuthError::SignIn(error)
+        })?;
+        Ok(SignInRedirect {
+            location: "/".to_owned(),
+            cookies: self.start_session(request, SessionCredential::Link(token), now)?,
+        })
+    }
+
     /// Handles a request for [`OIDC_PATH`]. An empty `query` starts a sign-in, and `mfa` one with
     /// multi-factor authentication. Any other query is the provider's response. This function blocks
     /// on requests to the provider.
@@ -506,7 +535,9 @@ impl HttpAuthenticator {
             SessionCredential::User(tokens) if tokens.refresh_token.is_some() => {
                 Some(tokens.remaining_lifetime())
             }
-            SessionCredential::User(_) | SessionCredential::SharedToken(_) => None,
+            SessionCredential::User(_)
+            | SessionCredential::SharedToken(_)
+            | SessionCredential::Link(_) => None,
         }
     }
 
@@ -561,10 +592,10 @@ impl HttpAuthenticator {
             .collect();
         SignOut {
             cookies,
-            session: session.as_ref().map(Session::digest),
+            digests: session.iter().flat_map(Session::digests).collect(),
             tokens: session.and_then(|session| match session.credential {
                 SessionCredential::User(tokens) => Some(tokens),
-                SessionCredential::SharedToken(_) => None,
+                SessionCredential::SharedToken(_) | SessionCredential::Link(_) => None,
             }),
         }
     }

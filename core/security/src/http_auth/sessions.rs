@@ -14,7 +14,11 @@ use std::collections::VecDeque;
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
-use pacsvault_model::ids::{Digest, WallMillis};
+use pacsvault_model::{
+    ids::{Digest, WallMillis},
+    policy::token_digest,
+    sign_in::SESSION_MINUTES,
+};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -32,6 +36,8 @@ pub(super) enum SessionCredential {
     /// The digest of the shared token at the time of the sign-in.
     SharedToken([u8; 32]),
     User(Tokens),
+    /// The token for which a sign-in link was exchanged.
+    Link(String),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -63,9 +69,22 @@ impl Session {
         Digest::of(&self.first_id.to_be_bytes())
     }
 
+    /// Returns everything that a sign-out must revoke.
+    pub(super) fn digests(&self) -> Vec<Digest> {
+        match &self.credential {
+            SessionCredential::SharedToken(_) => vec![self.digest()],
+            SessionCredential::User(Tokens {
+                id_token: token, ..
+            })
+            | SessionCredential::Link(token) => {
+                vec![self.digest(), token_digest(token)]
+            }
+        }
+    }
+
     pub(super) fn same_site(&self) -> &'static str {
         match self.credential {
-            SessionCredential::SharedToken(_) => "Strict",
+            SessionCredential::SharedToken(_) | SessionCredential::Link(_) => "Strict",
             // The browser arrives from the provider's site, and would withhold a strict cookie.
             SessionCredential::User(_) => "Lax",
         }
@@ -108,9 +127,13 @@ impl Sessions {
         let idle_ms = now
             .0
             .abs_diff(self.decrypt(&session.id.to_be_bytes(), activity)?);
+        let lifetime_ms = match session.credential {
+            SessionCredential::Link(_) => SESSION_MINUTES * 60_000,
+            SessionCredential::SharedToken(_) | SessionCredential::User(_) => ABSOLUTE_TIMEOUT_MS,
+        };
         let remaining_ms = IDLE_TIMEOUT_MS
             .saturating_sub(idle_ms)
-            .min(ABSOLUTE_TIMEOUT_MS.saturating_sub(now.0.abs_diff(session.started_ms)));
+            .min(lifetime_ms.saturating_sub(now.0.abs_diff(session.started_ms)));
         let is_active = remaining_ms > 0 && !self.lock_ended().contains(&session.id);
         is_active.then_some((session, remaining_ms))
     }

@@ -1,9 +1,18 @@
 // Renders the health report. The node evaluates the checks, and this module only displays them.
 
+import { can } from "../account.js";
 import { h } from "../dom.js";
 import { statusBadge } from "../words.js";
 
 const SEVERITIES = { ok: "good", critical: "bad" };
+/** The permission, the link and its text for the page on which each kind of work item is handled. */
+const WORK_PAGES = {
+  "PV-PEER-FAILING": ["peers", "#/modalities", "See why"],
+  "PV-JOB-INCOMPLETE": ["jobs", "#/jobs", "See the jobs"],
+};
+
+/** Renders text in which backticks enclose commands. */
+const renderProse = (text) => text.split("`").map((part, index) => (index % 2 ? h("code", null, part) : part));
 
 /** Returns the display severity of a health status. A status other than `ok` is never good. */
 export function severityOf(status) {
@@ -20,22 +29,13 @@ export function describeAnswer(answer) {
   return answer === false ? ["bad", "no"] : ["watch", "unknown"];
 }
 
-/** Renders the overall health, the answers to its three questions, and a line of `facts`. */
+/** Renders the overall health with its cause, its effect and the next step, and a line of `facts`. */
 export function renderHealthBanner(report, facts = []) {
-  const failingNames = failingChecks(report).map((check) => check.name);
-  const summary =
-    report.status === "ok" ? `all ${report.checks.length} checks pass` : failingNames.join(", ");
-  const [survivalSeverity, survivalLabel] = describeAnswer(report.survives_site_loss);
   return renderBanner(
     report.status,
-    summary,
-    h(
-      "p.others",
-      null,
-      renderSiteAnswer(report.sites, "can_store", "store"),
-      renderSiteAnswer(report.sites, "can_read", "read"),
-      statusBadge(survivalSeverity, `All data survives the loss of a site: ${survivalLabel}`),
-    ),
+    report.cause,
+    h("p.effect", null, report.effect),
+    report.next_step && h("p", null, h("b", null, "Next step: "), renderProse(report.next_step)),
     h("p.quiet", null, [...facts, ...report.maintenance.map((window) => `In maintenance: ${window}`)].join(" · ")),
   );
 }
@@ -44,19 +44,22 @@ export function renderHealthBanner(report, facts = []) {
 export function renderStaleBanner() {
   return renderBanner(
     "unknown",
-    "there is no recent health report",
+    "There is no recent health report.",
     h("p", null, "The information below is out of date. Open this page on another node or gateway."),
   );
 }
 
 /** Renders the checks that do not pass, followed by a collapsed list of all checks. */
 export function renderChecks(report) {
+  const failing = failingChecks(report);
+  const renderCause = (cause) =>
+    renderFailingCheck(cause, failing.filter((check) => check.caused_by === cause.name));
   const unknownCount = report.checks.filter((check) => check.status === "unknown").length;
   const note = unknownCount > 0 && ` (${unknownCount} could not be evaluated)`;
   return h(
     "section.todo",
     { "aria-label": "Health checks" },
-    h("ul.checks", null, failingChecks(report).map(renderFailingCheck)),
+    h("ul.checks", null, failing.filter((check) => !check.caused_by).map(renderCause)),
     h(
       "details",
       { id: "all-checks" },
@@ -67,6 +70,15 @@ export function renderChecks(report) {
       ),
     ),
   );
+}
+
+/** Renders the tasks of a PACS administrator, which do not affect the health. */
+export function renderWorkList(items) {
+  const renderItem = ({ code, message, action }) => {
+    const [permission, href, label] = WORK_PAGES[code] ?? [];
+    return h("li", null, message, " ", can(permission) ? h("a", { href }, label) : renderProse(action));
+  };
+  return items.length > 0 && h("section.todo", { id: "work-list" }, h("h2", null, "Work list"), h("ul", null, items.map(renderItem)));
 }
 
 /** Renders a table whose last column contains text that can wrap. */
@@ -103,18 +115,7 @@ function renderBanner(status, summary, ...content) {
   );
 }
 
-function renderSiteAnswer(sites, field, verb) {
-  const exceptions = sites.filter((site) => site[field] !== true);
-  if (!sites.length) return statusBadge("watch", `Every site can ${verb}: unknown`);
-  if (!exceptions.length) return statusBadge("good", `Every site can ${verb}`);
-  return exceptions.map((site) =>
-    site[field] === false
-      ? statusBadge("bad", `Site ${site.site} cannot ${verb}`)
-      : statusBadge("watch", `Site ${site.site} can ${verb}: unknown`),
-  );
-}
-
-function renderFailingCheck(check) {
+function renderFailingCheck(check, consequences = []) {
   const renderField = (label, value) => h("div", null, h("dt", null, label), h("dd", null, value));
   const details = check.details.map((detail) => h("span.detail", null, detail));
   return h(
@@ -129,9 +130,10 @@ function renderFailingCheck(check) {
         null,
         details.length > 0 && renderField("Details", details),
         renderField("Impact", check.impact),
-        renderField("Next step", check.next_step),
+        renderField("Next step", renderProse(check.next_step ?? "")),
         renderField("Runbook", h("code", null, check.runbook)),
       ),
     ),
+    consequences.length > 0 && h("ul", { "aria-label": "Consequences" }, consequences.map((effect) => renderFailingCheck(effect))),
   );
 }

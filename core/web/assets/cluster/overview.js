@@ -1,8 +1,9 @@
 // Renders the overview page (health, redundancy, repair activity and nodes).
 
 import { h } from "../dom.js";
+import { renderActivity, renderKeyFigures } from "./activity.js";
 import { formatLastBackup, renderBackupCards } from "./backups.js";
-import { renderChecks, renderHealthBanner } from "./health.js";
+import { renderChecks, renderHealthBanner, renderWorkList } from "./health.js";
 import { renderSpaceCards } from "./space.js";
 import {
   formatCount,
@@ -20,9 +21,11 @@ import {
 export function renderOverviewPage([status, { capacity }]) {
   return [
     h("h1.sr", null, "Overview"),
-    renderHealthBanner(status.health_report, clusterFacts(status, capacity)),
+    renderHealthBanner(status.health_report, clusterFacts(status)),
+    renderKeyFigures(status, capacity),
+    renderActivity(status.health_report.activity),
     renderChecks(status.health_report),
-    renderWarnings(status),
+    renderWorkList(status.health_report.work_items),
     h("div.columns", null, renderRedundancyCard(status), renderRepairCard(status)),
     renderSpaceCards(capacity, status.packing),
     renderBackupCards(status),
@@ -41,46 +44,16 @@ export function renderOverviewPage([status, { capacity }]) {
 }
 
 /** Returns the facts that are listed below the overall health. */
-function clusterFacts(status, capacity) {
+function clusterFacts(status) {
   const { nodes, health } = status;
-  const unreachableNodes = nodes.filter((node) => node.state === "unreachable");
   const versions = [...new Set(nodes.map((node) => node.version).filter(Boolean))];
   const storedBytes = health?.redundancy.reduce((sum, row) => sum + row.content_bytes, 0);
   const facts = [
-    `${nodes.length - unreachableNodes.length} of ${formatCount(nodes.length, "node")} up`,
     status.leader && `leader ${status.leader}`,
-    capacity?.logical_bytes > 0 && `${formatBytes(capacity.logical_bytes)} of data`,
     storedBytes > 0 && formatLastBackup(status),
     versions.length > 0 && `version ${versions.join(" and ")}`,
   ];
   return facts.filter(Boolean);
-}
-
-function renderWarnings({ warnings }) {
-  if (!warnings.length) return null;
-  return h(
-    "section.todo",
-    { "aria-labelledby": "todo" },
-    h("h2", { id: "todo" }, "Warnings"),
-    h(
-      "ul",
-      null,
-      warnings.map((warning) =>
-        h(
-          "li",
-          null,
-          h(
-            "p",
-            null,
-            h("b", null, warning.node),
-            ` ${warning.message} `,
-            h("code", null, warning.code),
-          ),
-          h("p", null, warning.action),
-        ),
-      ),
-    ),
-  );
 }
 
 function renderRedundancyCard({ health, health_error: error }) {

@@ -2,11 +2,15 @@
 
 import { h } from "../dom.js";
 import { fetchReport } from "../http.js";
-import { renderPage } from "../table.js";
+import { renderPage, renderValue } from "../table.js";
 import { statusBadge } from "../words.js";
 
 const renderAction = (row) => (row.denied ? statusBadge("bad", `${row.action} denied`) : row.action);
-const COLUMNS = ["time", "actor", "source", ["Action", renderAction], "study", "reason", "detail"];
+const renderStudyName = (row) => [
+  row.name && h("p", null, renderValue("name", row.name), " · ", renderValue("study_date", row.study_date), row.description && " · ", row.description),
+  renderValue("study", row.study),
+];
+const COLUMNS = ["time", "actor", "source", ["Action", renderAction], ["Study", renderStudyName], "reason", "detail"];
 
 export const AUDIT_PAGE = {
   title: "Audit",

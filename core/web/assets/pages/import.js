@@ -1,4 +1,4 @@
-// Imports a folder or a CD. The gateway reads the files; this page only transfers them.
+// Imports a folder, a CD or a ZIP file. The gateway reads the files; this page only transfers them.
 //
 // The import continues while the user visits other pages of the application.
 
@@ -10,6 +10,7 @@ import { renderRefusal, renderRows } from "../table.js";
 import { patientOf } from "../viewer/patient.js";
 import { formatCount, statusBadge } from "../words.js";
 import { criteriaFor } from "./search.js";
+import { patientLabel } from "./study-actions.js";
 
 /** The lengths of the start of a file that are tried in turn for reading its header. */
 const HEADER_BYTES = [128 << 10, 16 << 20];
@@ -40,10 +41,24 @@ async function forEachEntry(phase, entries, work) {
   await Promise.all(Array.from({ length: CONCURRENT_REQUESTS }, runWorker));
 }
 
+/** Returns the entries for a file: itself, or the members of a ZIP file, which are extracted when they are needed. */
+async function entriesOf(file) {
+  const name = file.webkitRelativePath || file.name;
+  if (!/\.zip$/i.test(name)) return [{ name, open: () => file }];
+  const { BlobReader, BlobWriter, ZipReader, configure } = await import("../vendor/zip.js/zip-core-external.min.js");
+  configure({ useWebWorkers: false });
+  const members = await new ZipReader(new BlobReader(file), { checkSignature: true }).getEntries().catch((error) => {
+    throw new Error(`Cannot read ${name}: ${error.message}.`);
+  });
+  const toEntry = (member) => ({ name: `${name}/${member.filename}`, open: () => member.getData(new BlobWriter()) });
+  return members.filter((member) => !member.directory).map(toEntry);
+}
+
 async function readHeader(entry) {
-  const read = (bytes) => post("/api/import/header", entry.file.slice(0, bytes));
+  const file = await entry.open();
+  const read = (bytes) => post("/api/import/header", file.slice(0, bytes));
   const response = await read(HEADER_BYTES[0]).catch((error) => {
-    if (error.status === 400 && entry.file.size > HEADER_BYTES[0]) return read(HEADER_BYTES[1]);
+    if (error.status === 400 && file.size > HEADER_BYTES[0]) return read(HEADER_BYTES[1]);
     throw error;
   });
   if (response.ignored) entry.ignored = response.ignored;
@@ -58,7 +73,7 @@ async function openFiles(files) {
   state = { entries: [] };
   update({ phase: "reading", done: 0, total: 0 });
   try {
-    state.entries = [...(await files)].map((file) => ({ file }));
+    state.entries = (await Promise.all([...(await files)].map(entriesOf))).flat();
     await forEachEntry("reading", state.entries, readHeader);
     const { rows } = await post("/api/import/preview", { instances: instances() });
     update({ phase: "preview", rows });
@@ -88,7 +103,7 @@ async function storeFiles(issuer) {
   state.issuer = issuer;
   const path = `/api/import/instance?${new URLSearchParams({ issuer })}`;
   const remaining = instanceEntries().filter((entry) => !entry.result);
-  await forEachEntry("storing", remaining, async (entry) => (entry.result = await post(path, entry.file)));
+  await forEachEntry("storing", remaining, async (entry) => (entry.result = await post(path, await entry.open())));
   update({ phase: "finished" });
 }
 
@@ -112,12 +127,11 @@ async function findPatients(event) {
   event.preventDefault();
   const { signal } = new AbortController();
   const find = (criterion) => fetchDatasets(`/dicom-web/studies?${new URLSearchParams({ ...criterion, limit: 100 })}`, signal);
-  const escape = (text) => text.replace(/[%@\\]/g, encodeURIComponent);
   try {
     const pages = await Promise.all(criteriaFor(event.target.elements.words.value.trim()).map(find));
     const patients = pages.flatMap((page) => page.datasets).map(patientOf).filter(({ id }) => id);
     const rows = patients.map(({ name, id, issuer, birthDate, sex }) => {
-      const label = `${escape(id)}@${escape(issuer)}`;
+      const label = patientLabel({ id, issuer });
       return [label, { name, patient: issuer ? label : id, label, birth_date: birthDate, sex }];
     });
     update({ candidates: [...new Map(rows).values()], error: null });
@@ -169,7 +183,7 @@ function renderOutcome() {
 /** Lists the files whose entries have the text `field`. */
 function renderFiles(field, describe) {
   const entries = (state.entries ?? []).filter((entry) => entry[field]);
-  const columns = [["File", ({ file }) => file.webkitRelativePath || file.name], ["Reason", (entry) => entry[field]]];
+  const columns = [["File", (entry) => entry.name], ["Reason", (entry) => entry[field]]];
   return (
     entries.length > 0 &&
     h("details", { open: field === "failure" }, h("summary", null, describe(formatCount(entries.length, "file"))), renderRows(columns, entries))
@@ -187,8 +201,8 @@ function renderImportPage() {
     h(
       "div.drop",
       { id: "drop", onDragOver: (event) => event.preventDefault(), onDrop: handleDrop },
-      h("p", null, "Drop a folder or a CD here. Nothing is stored until you confirm."),
-      h("div.buttons", null, renderPicker("Choose a folder", { webkitdirectory: true }), renderPicker("Choose files", { multiple: true })),
+      h("p", null, "Drop a folder, a CD or a ZIP file here. Nothing is stored until you confirm."),
+      h("div.buttons", null, renderPicker("Choose a folder", { webkitdirectory: true }), renderPicker("Choose files or a ZIP file", { multiple: true })),
     ),
     error && renderRefusal(error),
     isBusy() && h("label.progress", null, progress, h("progress", { value: done, max: total || 1 })),

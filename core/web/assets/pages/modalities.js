@@ -26,6 +26,10 @@ const OPERATIONS = [
 ];
 const BASIC_SETTINGS = ["allow", "source_addresses", "address"];
 
+/** Replaces the command that a gateway suggests, because this page has buttons for it. */
+const describeFailure = ({ detail }) =>
+  detail.replace(/run `pacsvault gateway peer (add|set) .*/, (_, verb) => `select ${verb === "add" ? "Add" : "Edit"}`).replace(/ with `pacsvault .*/, "");
+
 /** Describes the form for a peer. `fields` come from the server. Only changed values are submitted. */
 function edit(fields, { name, settings }, isNew) {
   const initial = (field) => (isNew ? field.default : settings[field.name]);
@@ -85,7 +89,7 @@ export const MODALITIES_PAGE = {
       ["Connects from", (system) => renderValue("source", system.unknown_address ?? system.settings.source_addresses)],
       ["Receives at", ({ settings }) => renderValue("address", settings.address)],
       ["Last success", (system) => renderValue("time", system.last_success?.time)],
-      ["Last failure", ({ failures: [last] }) => (last ? [renderValue("time", last.time), `: ${last.detail}`] : "–")],
+      ["Last failure", ({ failures: [last] }) => (last ? [renderValue("time", last.time), `: ${describeFailure(last)}`] : "–")],
       ["Action", (system) => renderActions(page.fields, system)],
     ];
     const failures = query.has("name") ? (page.rows ?? []).flatMap((system) => system.failures) : [];
@@ -100,7 +104,7 @@ export const MODALITIES_PAGE = {
       renderPage(page, columns, "No modality is configured, and none has called."),
       failures.length > 0 && [
         h("h2", null, "Recent failures"),
-        renderRows(["time", "gateway", "operation", "count", "detail"], failures),
+        renderRows(["time", "gateway", "operation", "count", ["Detail", describeFailure]], failures),
       ],
       h("p.quiet", null, "The gateways report what they have observed since they started."),
     ];

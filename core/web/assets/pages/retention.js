@@ -16,7 +16,7 @@ export const TRASH_PAGE = {
   render([page]) {
     const renderRestore = (row) =>
       can("curate") && isStudy(row) && renderAction("Restore", () => ({ path: `/api/studies/${row.study}/restore` }));
-    const columns = ["name", "patient", "birth_date", "study", "objects", "deleted_by", "deleted_at", "purge_at"];
+    const columns = ["name", "patient", "birth_date", "study_date", "description", "study", "objects", "deleted_by", "deleted_at", "purge_at"];
     return [h("h1", null, "Trash"), renderPage(page, [...columns, ["Action", renderRestore]], "The trash is empty.")];
   },
 };
@@ -29,7 +29,7 @@ export const HOLDS_PAGE = {
     const renderStudy = (row) => (isStudy(row) ? h("a", { href: `#${row.study}` }, h("code", null, row.study)) : row.study);
     const renderRelease = ({ hold: name, scope }) =>
       can("curate") && renderAction("Release", () => ({ path: "/api/holds/release", body: { name, scope } }));
-    const columns = ["hold", "name", "patient", "birth_date", ["Study", renderStudy], "placed_by", "placed_at"];
+    const columns = ["hold", "name", "patient", "birth_date", "study_date", "description", ["Study", renderStudy], "placed_by", "placed_at"];
     return [h("h1", null, "Legal holds"), renderPage(page, [...columns, ["Action", renderRelease]], "There are no legal holds.")];
   },
 };

@@ -5,27 +5,25 @@ import { renderAction } from "../dialog.js";
 import { h } from "../dom.js";
 import { fetchReport } from "../http.js";
 import { headingOf, renderPage, renderRefusal, renderValue } from "../table.js";
+import { formatDate } from "../viewer/dicom.js";
 import { formatCount } from "../words.js";
-import { correction } from "./study-actions.js";
+import { correction, merge as describeMerge } from "./study-actions.js";
 
 const SIDE_FIELDS = ["name", "patient", "birth_date", "sex", "study_date", "description", "modality", "sender", "arrived_at"];
 /** The fields whose differences between the sides are marked. */
 const COMPARED_FIELDS = ["name", "patient", "birth_date", "sex"];
 const nextHash = "#/review";
 
-const merge = (undo, source, target) => ({
-  path: "/api/patients/merge",
-  body: { undo },
-  fields: [
-    { name: "source", label: "Source patient", value: source, hint: "The duplicate or temporary ID, as ID or ID@ISSUER.", required: true },
-    { name: "target", label: "Target patient", value: target, hint: "The ID that remains in use.", required: true },
-    { name: "reason", label: "Reason" },
-  ],
-  nextHash,
-});
+const merge = (...options) => ({ ...describeMerge(...options), nextHash });
+
+function correctableValues(side) {
+  const [PatientID, IssuerOfPatientID] = side.label.split("@").map(decodeURIComponent);
+  const demographics = { PatientName: side.name ?? "", PatientBirthDate: side.birth_date, PatientSex: side.sex };
+  return { PatientID, IssuerOfPatientID, ...demographics, StudyDate: side.study_date, StudyDescription: side.description ?? "" };
+}
 
 function renderQueue(page) {
-  const describe = (patient) => `${renderValue("name", patient.name)} (${patient.patient}, ${renderValue("birth_date", patient.birth_date)})`;
+  const describe = (patient) => `${renderValue("name", patient.name)} (${patient.patient}, ${formatDate(patient.birth_date) || "–"})`;
   const columns = [
     ["Conflict", ({ id, meaning }) => h("a", { href: `#/review?conflict=${id}` }, meaning)],
     ["Patients", ({ patients }) => [...new Set(patients.map(describe))].map((text) => h("p", null, text))],
@@ -63,7 +61,7 @@ function renderSide({ kind, sides }, side) {
       h("a", { href: `#${side.study}` }, "Open the study"),
       can("curate") &&
         kind !== "pending-version" && [
-          renderAction("Correct", () => ({ ...correction(side.study, isMixed && side.label), nextHash })),
+          renderAction("Correct", () => ({ ...correction(side.study, correctableValues(side), isMixed && side.label), nextHash })),
           isMixed && renderAction("Move to a new study", split),
           other && renderAction("Merge into the other patient", () => merge(false, side.label, other.label)),
         ],

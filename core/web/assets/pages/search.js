@@ -1,10 +1,12 @@
 // Searches for studies with QIDO-RS, and lists the results.
 
 import { allValues, formatDate, stringValue } from "../viewer/dicom.js";
-import { byId, createElement } from "../dom.js";
-import { fetchDatasets } from "../http.js";
+import { byId, createElement, render } from "../dom.js";
+import { fetchDatasets, fetchJson } from "../http.js";
 import { patientKey, patientOf } from "../viewer/patient.js";
 import { Tag } from "../viewer/tags.js";
+import { formatTimestamp } from "../words.js";
+import { canSelect, renderBulkActions } from "./study-actions.js";
 
 const PAGE_SIZE = 100;
 /** The warning that accompanies every page except the last (PS3.18 8.3.4.4). */
@@ -16,8 +18,26 @@ export function clearResults() {
   controller.abort();
   byId("studies").replaceChildren();
   byId("more").hidden = true;
+  byId("total").textContent = "";
+  byId("list").classList.toggle("selectable", canSelect());
   showNote("");
+  showSelection();
 }
+
+const checkboxes = () => [...byId("studies").querySelectorAll("input")];
+
+function showSelection() {
+  const checked = checkboxes().filter((box) => box.checked);
+  const uids = [...new Set(checked.map((box) => box.value))];
+  byId("select-all").checked = checked.length > 0 && checked.length === checkboxes().length;
+  render(uids.length > 0 && [`${uids.length} selected:`, renderBulkActions(uids)], byId("selection-actions"));
+}
+
+byId("studies").addEventListener("change", showSelection);
+byId("select-all").addEventListener("change", ({ target }) => {
+  for (const box of checkboxes()) box.checked = target.checked;
+  showSelection();
+});
 
 /** Marks the rows of a study as selected, or none if `uid` is null. */
 export function markSelected(uid, selectedRow) {
@@ -58,6 +78,7 @@ export function listStudies(studies, onSelect) {
 /** Any text can be an ID or an accession number, so the results of all criteria are listed. */
 export function criteriaFor(text) {
   const criteria = [{ PatientID: text }, { AccessionNumber: text }];
+  if (/^[0-2](\.\d+){2,}$/.test(text)) criteria.push({ StudyInstanceUID: text });
   if (/\p{L}/u.test(text)) criteria.push({ PatientName: text, fuzzymatching: "true" });
   return criteria;
 }
@@ -65,13 +86,15 @@ export function criteriaFor(text) {
 function readFilters() {
   const sorted = byId("columns").querySelector("[aria-sort]");
   const sign = sorted.getAttribute("aria-sort") === "descending" ? "-" : "";
-  const filters = { orderby: sign + sorted.firstChild.value };
+  const filters = { orderby: sign + sorted.firstChild.value, includefield: "Arrival" };
   const from = byId("from").value.replaceAll("-", "");
   const to = byId("to").value.replaceAll("-", "");
   if (from || to) filters.StudyDate = `${from}-${to}`;
   if (byId("modality").value) filters.ModalitiesInStudy = byId("modality").value;
   const label = byId("label").value.trim().toLowerCase();
   if (label) filters.Label = label;
+  const description = byId("description").value.trim();
+  if (description) Object.assign(filters, { StudyDescription: description, fuzzymatching: "true" });
   return filters;
 }
 
@@ -94,6 +117,7 @@ async function loadPage(results) {
     return false;
   }
   if (signal.aborted) return false;
+  if (!keys.size) results.hasOneQuery = pages.filter((page) => page.datasets.length).length === 1;
   for (const study of pages.flatMap((page) => page.datasets)) {
     const key = stringValue(study, Tag.StudyInstanceUID) + patientKey(patientOf(study));
     if (!keys.has(key)) byId("studies").append(createRow(study, results.onSelect));
@@ -109,7 +133,20 @@ async function loadPage(results) {
   const notes = [...warnings].map((warning) => `Warning: ${warning}.`);
   if (!keys.size) notes.unshift("No studies found.");
   showNote(notes.join(" "), warnings.size > 0);
+  showSelection();
+  showTotal(results);
   return true;
+}
+
+/** Shows the number of matches. Several queries can find the same study, so their counts cannot be added. */
+async function showTotal({ queries, keys, signal, hasOneQuery }) {
+  const show = (count, prefix = "") =>
+    (byId("total").textContent = count ? `${prefix}${count.toLocaleString("en")} ${count === 1 ? "study" : "studies"}` : "");
+  show(keys.size, queries.length ? "At least " : "");
+  if (!queries.length) return;
+  const count = ({ parameters }) => fetchJson(`/api/studies/count?${new URLSearchParams(parameters)}`, signal);
+  const responses = await Promise.all(queries.map(count)).catch(() => null);
+  if (responses) show(Math.max(keys.size, ...responses.map((response) => response.count)), hasOneQuery ? "" : "At least ");
 }
 
 export function showNote(text, isProblem = false) {
@@ -127,10 +164,16 @@ function createRow(study, onSelect) {
     accession: stringValue(study, Tag.AccessionNumber),
     modality: allValues(study, Tag.ModalitiesInStudy).join(" "),
     description: stringValue(study, Tag.StudyDescription),
+    arrival: study[Tag.Arrival] ? formatTimestamp(stringValue(study, Tag.Arrival)).replace(/:\d\d$/, "") : "",
     count: stringValue(study, Tag.NumberOfStudyRelatedInstances),
   };
   const row = createElement("tr", undefined, { tabIndex: 0 });
   row.dataset.uid = stringValue(study, Tag.StudyInstanceUID);
+  const checkbox = createElement("input", undefined, { type: "checkbox", value: row.dataset.uid });
+  checkbox.setAttribute("aria-label", `Select ${cells.name} ${cells.date} ${cells.description}`);
+  const selector = createElement("td", undefined, { className: "select", onclick: (event) => event.stopPropagation() });
+  selector.append(checkbox);
+  row.append(selector);
   for (const [className, text] of Object.entries(cells)) {
     row.append(createElement("td", text, { className }));
   }

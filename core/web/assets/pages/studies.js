@@ -19,7 +19,8 @@ async function openStudy(uid, selected) {
   byId("durability").textContent = "";
   const isValid = /^[\d.]+$/.test(uid);
   // The buttons are updated in place, so that one keeps the focus when its change reloads the study.
-  render(isValid ? renderStudyActions(uid) : null, byId("study-actions"));
+  let expected = selected;
+  render(isValid ? renderStudyActions(uid, () => expected) : null, byId("study-actions"));
   showBanner(selected ?? null);
   try {
     if (!isValid) throw new Error("The address has no valid Study Instance UID.");
@@ -38,7 +39,7 @@ async function openStudy(uid, selected) {
       await source.checkPatient(datasets, signal);
       signal.throwIfAborted();
     }
-    const expected = selected ?? datasets[0];
+    expected ??= datasets[0];
     showStudy(source, groupSeries(datasets, patientOf(expected)), expected);
     showDurability(uid, signal);
   } catch (error) {

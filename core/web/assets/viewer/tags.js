@@ -95,4 +95,5 @@ export const Tag = {
   Label: "70711001",
   InstanceAvailability: "00080056",
   OpenConflicts: "70711002",
+  Arrival: "70711003",
 };

@@ -192,6 +192,19 @@ groups:
             {{ $labels.peer }} in the last hour. Find the reason in the gateway's log, and have the images sent again.
           runbook_url: docs/runbooks/rejected-requests.md
 
+      # The range bridges leader elections.
+      - alert: PacsvaultWorkItem
+        expr: max by (job, code) (max_over_time(pacsvault_health_work_item[2m])) == 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: A modality is failing, or a job has not finished.
+          description: >-
+            Cluster {{ $labels.job }} reports {{ $labels.code }}. Notify the PACS administrator, who finds the details in
+            the work list of the overview and of `pacsvault health`.
+          runbook_url: docs/runbooks/rejected-requests.md
+
       - alert: PacsvaultFrequentLeaderChanges
         expr: delta(max by (job) (pacsvault_raft_term)[1h:1m]) > 5
         for: 5m

@@ -8,7 +8,7 @@ use pacsvault_model::{ids::ObjectScope, wire::v1};
 use pacsvault_web::response::Json;
 use serde_json::json;
 
-use super::change::{PAGE_ROWS, parse, query_value};
+use super::change::{PAGE_ROWS, describe_study, parse, query_value};
 use crate::dicomweb::{
     response::{HttpError, bad_request},
     state::WebState,
@@ -44,6 +44,11 @@ pub async fn list(
     // Each study contributes enough records to fill the page, so the first ones of all are complete.
     let mut rows = BTreeMap::new();
     for scope in scopes {
+        let study = describe_study(client, &scope)
+            .await?
+            .into_iter()
+            .next()
+            .unwrap_or_default();
         let mut request = v1::ReadAuditLogRequest {
             scope: scope.clone(),
             from: value("after").parse().unwrap_or(0),
@@ -61,6 +66,9 @@ pub async fn list(
                 {
                     add_table_details(&mut row);
                     row["study"] = json!(scope.rsplit('/').next());
+                    for field in ["name", "study_date", "description"] {
+                        row[field] = study[field].clone();
+                    }
                     rows.insert(row["number"].as_u64(), row);
                     row_count += 1;
                 }

@@ -41,7 +41,16 @@ const BODY_MEMORY_FACTOR: u64 = 4;
 
 pub const PAGE_ROWS: usize = 100;
 /// The columns of [`patient_rows`].
-pub const PATIENT_COLUMNS: &[&str] = &["name", "patient", "birth_date", "sex", "study", "objects"];
+pub const PATIENT_COLUMNS: &[&str] = &[
+    "name",
+    "patient",
+    "birth_date",
+    "sex",
+    "study_date",
+    "description",
+    "study",
+    "objects",
+];
 
 /// The JSON body of a request, and the digest of the plan that the user has confirmed.
 pub struct Change<T>(pub T, pub Confirmation);
@@ -169,7 +178,10 @@ pub async fn execute(client: &Client, commands: &[Command], message: &str) -> Ou
 /// Returns one row for each patient of a study. If the patients are unknown, there is one row.
 pub fn patient_rows(status: &v1::RetentionStatus) -> Vec<Value> {
     let study = status.scope.split_once('/').map(|(_, name)| name);
-    let row = json!({"scope": status.scope, "study": study, "objects": status.objects});
+    let row = json!({
+        "scope": status.scope, "study": study, "objects": status.objects,
+        "study_date": status.study_date, "description": status.description,
+    });
     let unknown = status.patients.is_empty().then(v1::PatientSummary::default);
     let patients = status.patients.iter().chain(&unknown);
     patients

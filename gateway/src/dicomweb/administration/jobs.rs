@@ -1,13 +1,13 @@
 //! Jobs, and the requests that await two-person approval.
 
-use std::collections::BTreeSet;
-
 use axum::{
     extract::{Path, RawQuery, State},
     http::StatusCode,
 };
-use pacsvault_authz::command::{Requirement, rule};
-use pacsvault_client::{approvals::describe_command, jobs};
+use pacsvault_client::{
+    approvals::{affected_studies, describe_command},
+    jobs,
+};
 use pacsvault_model::{
     catalog::{Command, approval, command::GovernanceCommand, jobs::kind_name},
     ids::Digest,
@@ -105,15 +105,7 @@ pub async fn decide(
         .ok_or_else(|| HttpError::new(StatusCode::NOT_FOUND, "the request is not pending"))?;
     let policy = overview.policy.unwrap_or_default();
     let steps = steps_of(request)?;
-    let scopes = steps
-        .iter()
-        .filter_map(|step| match rule(step).requirement {
-            Requirement::One(_, resource) => {
-                resource.scope().filter(|scope| scope.study().is_some())
-            }
-            _ => None,
-        });
-    let scopes = BTreeSet::from_iter(scopes);
+    let scopes = affected_studies(&steps);
     let (verb, command, message) = if approve {
         (
             "Approve and execute",

@@ -5,6 +5,7 @@
 
 mod audit;
 mod change;
+mod dev;
 mod import;
 mod jobs;
 mod modalities;
@@ -31,9 +32,13 @@ pub fn routes() -> Router<WebState> {
         .route("/api/studies/{study}/reinstate", post(studies::reinstate))
         .route("/api/studies/{study}/split", post(studies::split))
         .route("/api/studies/{study}/share", post(studies::share))
-        .route("/api/studies/{study}/send", post(studies::send))
-        .route("/api/studies/{study}/hold", post(studies::hold))
-        .route("/api/studies/{study}/delete", post(studies::delete))
+        .route(
+            "/api/studies/{study}/stop-sharing",
+            post(studies::stop_sharing),
+        )
+        .route("/api/studies/send", post(studies::send))
+        .route("/api/studies/hold", post(studies::hold))
+        .route("/api/studies/delete", post(studies::delete))
         .route("/api/studies/{study}/restore", post(studies::restore))
         .route(
             "/api/studies/{study}/pending/{id}",
@@ -57,6 +62,7 @@ pub fn routes() -> Router<WebState> {
         .route("/api/approvals", get(jobs::approvals))
         .route("/api/approvals/{digest}", post(jobs::decide))
         .route("/api/audit", get(audit::list))
+        .merge(dev::routes())
 }
 
 /// Describes the user, and the settings that the pages need.

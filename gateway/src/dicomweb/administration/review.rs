@@ -32,7 +32,9 @@ use pacsvault_web::response::Json;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::change::{Change, Outcome, Plan, done, parse, query_value};
+use super::change::{
+    Change, Outcome, PATIENT_COLUMNS, Plan, describe_study, done, parse, query_value,
+};
 use crate::dicomweb::{rendered, response::HttpError, state::WebState};
 
 /// The number of pending versions that are compared with their current ones.
@@ -225,6 +227,10 @@ pub async fn accept(
             patient_text(&patient)
         ));
     }
+    let mut rows = Vec::new();
+    for study in &acceptance.conflict.studies {
+        rows.extend(describe_study(client, &study.scope).await?);
+    }
     confirmation.require(Plan {
         details: details.into_iter().collect(),
         summary: match use_pending {
@@ -235,8 +241,8 @@ pub async fn accept(
             None => "Accept the data as correct, and close the review. This cannot be undone."
                 .to_owned(),
         },
-        columns: &["name", "patient", "birth_date", "sex", "study"],
-        rows: patient_rows(&acceptance.conflict),
+        columns: PATIENT_COLUMNS,
+        rows,
         warnings: acceptance.warnings.clone(),
         ..Plan::default()
     })?;

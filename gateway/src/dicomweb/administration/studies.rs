@@ -1,4 +1,6 @@
-//! The changes to one study, the trash and the legal holds.
+//! The changes to studies, the trash and the legal holds.
+
+use std::collections::BTreeSet;
 
 use axum::{
     Extension,
@@ -7,7 +9,10 @@ use axum::{
 };
 use pacsvault_client::{
     Client,
-    curation::{correction::CorrectableStudy, patient::series_rows},
+    curation::{
+        correction::CorrectableStudy,
+        patient::{format_value, series_rows},
+    },
     identity::{
         Selection,
         rejection::{Reinstatement, Rejection},
@@ -15,7 +20,7 @@ use pacsvault_client::{
     },
     jobs, shares,
 };
-use pacsvault_dicom::keyword;
+use pacsvault_dicom::{keyword, tags};
 use pacsvault_model::{
     catalog::{Command, command::GovernanceCommand},
     ids::{ObjectScope, Uid},
@@ -28,8 +33,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::change::{
-    Change, Confirmation, Outcome, PATIENT_COLUMNS, Plan, Stop, describe_study, done, execute,
-    parse, patient_rows, query_value,
+    Change, Outcome, PAGE_ROWS, PATIENT_COLUMNS, Plan, Stop, describe_study, done, execute, parse,
+    patient_rows, query_value,
 };
 use crate::dicomweb::{
     response::{HttpError, bad_request},
@@ -64,28 +69,8 @@ impl<'a> Study<'a> {
         })
     }
 
-    /// Returns a plan that names the patients of the study.
     async fn plan(&self, summary: impl Into<String>) -> Result<Plan, HttpError> {
-        Ok(Plan {
-            summary: summary.into(),
-            columns: PATIENT_COLUMNS,
-            rows: describe_study(self.client, &self.scope).await?,
-            ..Plan::default()
-        })
-    }
-
-    async fn plan_job(&self, kind: JobKind) -> Result<jobs::Plan, HttpError> {
-        let mut plan = jobs::Plan::default();
-        plan.add(self.client, jobs::plan_request(kind), &self.scope)
-            .await?;
-        plan.check_unblocked()?;
-        if plan.steps.is_empty() {
-            return Err(HttpError::new(
-                StatusCode::NOT_FOUND,
-                "the study has no objects to which this applies",
-            ));
-        }
-        Ok(plan)
+        plan_for(std::slice::from_ref(self), summary).await
     }
 
     fn select(&self, input: &Instances) -> Result<Selection, HttpError> {
@@ -98,6 +83,41 @@ impl<'a> Study<'a> {
             patient: input.patient.clone(),
         })
     }
+}
+
+/// The studies that a user has selected, and the other fields of the request.
+#[derive(Deserialize)]
+pub struct Selected<T> {
+    studies: BTreeSet<String>,
+    #[serde(flatten)]
+    fields: T,
+}
+
+impl<T> Selected<T> {
+    /// Returns the studies, and `this study` or `these 3 studies`.
+    fn resolve<'a>(&self, state: &'a WebState) -> Result<(Vec<Study<'a>>, String), HttpError> {
+        let text = match self.studies.len() {
+            1 => "this study".to_owned(),
+            count @ 2..=PAGE_ROWS => format!("these {count} studies"),
+            _ => return Err(bad_request(format!("select 1 to {PAGE_ROWS} studies"))),
+        };
+        let studies = self.studies.iter().map(|uid| Study::new(state, uid));
+        Ok((studies.collect::<Result<_, _>>()?, text))
+    }
+}
+
+/// Returns a plan that names the studies and their patients.
+async fn plan_for(studies: &[Study<'_>], summary: impl Into<String>) -> Result<Plan, HttpError> {
+    let mut rows = Vec::new();
+    for study in studies {
+        rows.extend(describe_study(study.client, &study.scope).await?);
+    }
+    Ok(Plan {
+        summary: summary.into(),
+        columns: PATIENT_COLUMNS,
+        rows,
+        ..Plan::default()
+    })
 }
 
 fn series_plan(summary: &str, rows: Vec<Value>) -> Plan {
@@ -113,6 +133,9 @@ fn series_plan(summary: &str, rows: Vec<Value>) -> Plan {
 pub struct Correction {
     /// The terms `ATTRIBUTE=VALUE`.
     values: Vec<String>,
+    /// The terms for the demographics that the form shows unchanged.
+    #[serde(default)]
+    shown: Vec<String>,
     #[serde(default)]
     original_patients: Vec<String>,
     reason: String,
@@ -126,10 +149,16 @@ pub async fn correct(
     let study = Study::new(&state, &uid)?;
     let client = study.client;
     let contents = CorrectableStudy::load(client, &study.uid).await?;
-    let correction = contents
-        .plan(client, &input.values, &input.original_patients)
-        .await?;
+    let patients = &input.original_patients;
+    let mut correction = contents.plan(client, &input.values, patients).await?;
+    // The study would lose its name, because the new ID is unknown. Only the ID was wrong.
+    if correction.warning.is_some() {
+        correction = contents
+            .plan(client, &[input.shown, input.values].concat(), patients)
+            .await?;
+    }
     let describe = |(tag, old, new): &(u32, String, String)| {
+        let [old, new] = [old, new].map(|value| format_value(*tag, value));
         format!("{}: “{old}” becomes “{new}”", keyword(*tag))
     };
     confirmation.require(Plan {
@@ -263,13 +292,45 @@ pub async fn share(
         input.require_code,
     )
     .await?;
-    let message = format!(
-        "Copy the link now; it cannot be displayed again. To revoke it, run `pacsvault exchange share revoke {}`.",
-        created.share.id
-    );
+    let message =
+        "Copy the link now; it cannot be displayed again. To revoke it, select Stop sharing.";
     Ok(Json(
         json!({"message": message, "link": created.link, "code": created.code}),
     ))
+}
+
+pub async fn stop_sharing(
+    State(state): State<WebState>,
+    Path(uid): Path<String>,
+    Change(_, confirmation): Change<Value>,
+) -> Outcome {
+    let study = Study::new(&state, &uid)?;
+    let mut links = shares::list_shares(
+        study.client,
+        state.gateway.tenant(),
+        Some(study.uid.clone()),
+    )
+    .await?;
+    links.retain(shares::is_active);
+    if links.is_empty() {
+        return Ok(done("The study has no active share links."));
+    }
+    let describe = |link: &v1::ShareSummary| {
+        format!("{}, until {}", link.recipient, time_text(link.until_millis))
+    };
+    confirmation.require(Plan {
+        details: links.iter().map(describe).collect(),
+        ..study.plan("Revoke all share links of this study.").await?
+    })?;
+    let revoke = |link: v1::ShareSummary| {
+        GovernanceCommand::RevokeShare(study.scope.clone(), link.id).into()
+    };
+    execute(
+        study.client,
+        &Vec::from_iter(links.into_iter().map(revoke)),
+        "Revoked the links.",
+    )
+    .await
 }
 
 #[derive(Deserialize)]
@@ -279,17 +340,22 @@ pub struct Destination {
 
 pub async fn send(
     State(state): State<WebState>,
-    Path(uid): Path<String>,
-    Change(Destination { peer }, confirmation): Change<Destination>,
+    Change(input, confirmation): Change<Selected<Destination>>,
 ) -> Outcome {
-    let study = Study::new(&state, &uid)?;
-    confirmation.require(study.plan(format!("Send this study to {peer}.")).await?)?;
-    let step = jobs::send_step(study.client, &study.uid, &peer, None);
-    let commands = jobs::start_commands(study.client, JobKind::Send, &[step]);
+    let (studies, text) = input.resolve(&state)?;
+    let client = &state.gateway.client;
+    let peer = &input.fields.peer;
+    confirmation.require(plan_for(&studies, format!("Send {text} to {peer}.")).await?)?;
+    let steps = Vec::from_iter(
+        studies
+            .iter()
+            .map(|study| jobs::send_step(client, &study.uid, peer, None)),
+    );
+    let commands = jobs::start_commands(client, JobKind::Send, &steps);
     execute(
-        study.client,
+        client,
         &commands,
-        "Started a job that sends the study.",
+        &format!("Started a job that sends {text}."),
     )
     .await
 }
@@ -302,20 +368,22 @@ pub struct Hold {
 
 pub async fn hold(
     State(state): State<WebState>,
-    Path(uid): Path<String>,
-    Change(Hold { name, reason }, confirmation): Change<Hold>,
+    Change(input, confirmation): Change<Selected<Hold>>,
 ) -> Outcome {
-    let study = Study::new(&state, &uid)?;
+    let (studies, text) = input.resolve(&state)?;
+    let Hold { name, reason } = input.fields;
     let summary =
-        format!("Place the legal hold {name} on this study. Releasing it will need two people.");
-    confirmation.require(study.plan(summary).await?)?;
-    let request = v1::PlaceHoldRequest {
-        scope: study.scope.to_string(),
-        name,
-        reason,
-        patient: String::new(),
-    };
-    study.client.call(request).await?;
+        format!("Place the legal hold {name} on {text}. Releasing it will need two people.");
+    confirmation.require(plan_for(&studies, summary).await?)?;
+    for study in studies {
+        let request = v1::PlaceHoldRequest {
+            scope: study.scope.to_string(),
+            name: name.clone(),
+            reason: reason.clone(),
+            patient: String::new(),
+        };
+        study.client.call(request).await?;
+    }
     Ok(done("Placed the legal hold."))
 }
 
@@ -332,12 +400,16 @@ pub async fn release(
     let client = &state.gateway.client;
     let scope: ObjectScope = parse(&scope)?;
     let mut plan = Plan {
-        summary: format!("Release the legal hold {name} on {scope}."),
+        summary: format!("Release the legal hold {name}."),
         columns: PATIENT_COLUMNS,
         ..Plan::default()
     };
     if scope.collection.is_some() {
         plan.rows = describe_study(client, &scope).await?;
+    } else {
+        plan.details.push(format!(
+            "It applies to a patient or to the whole tenant {scope}."
+        ));
     }
     confirmation.require(plan)?;
     let command = GovernanceCommand::Release(scope, name).into();
@@ -346,18 +418,28 @@ pub async fn release(
 
 pub async fn delete(
     State(state): State<WebState>,
-    Path(uid): Path<String>,
-    Change(_, confirmation): Change<Value>,
+    Change(input, confirmation): Change<Selected<Value>>,
 ) -> Outcome {
-    let study = Study::new(&state, &uid)?;
-    let steps = plan_steps(
-        &study,
-        JobKind::Delete,
-        "Move this study to the trash.",
-        &confirmation,
+    let (studies, text) = input.resolve(&state)?;
+    let steps = plan_steps(&studies, JobKind::Delete).await?;
+    confirmation.require(plan_for(&studies, format!("Move {text} to the trash.")).await?)?;
+    let outcome = execute(
+        &state.gateway.client,
+        &steps,
+        &format!("Moved {text} to the trash."),
     )
-    .await?;
-    execute(study.client, &steps, "Moved the study to the trash.").await
+    .await;
+    outcome.map_err(|mut stop| {
+        if let Stop::Failed(error) = &mut stop
+            && steps.len() > 1
+        {
+            error.message = format!(
+                "some of the studies may be in the trash, but not all: {}",
+                error.message
+            );
+        }
+        stop
+    })
 }
 
 pub async fn restore(
@@ -366,26 +448,45 @@ pub async fn restore(
     Change(_, confirmation): Change<Value>,
 ) -> Outcome {
     let study = Study::new(&state, &uid)?;
-    let steps = plan_steps(
-        &study,
-        JobKind::Restore,
-        "Restore this study from the trash.",
-        &confirmation,
-    )
-    .await?;
+    let steps = plan_steps(std::slice::from_ref(&study), JobKind::Restore).await?;
+    confirmation.require(study.plan("Restore this study from the trash.").await?)?;
     execute(study.client, &steps, "Restored the study.").await
 }
 
-/// Returns the confirmed steps of a job. For one study, they are executed directly.
-async fn plan_steps(
-    study: &Study<'_>,
-    kind: JobKind,
-    summary: &str,
-    confirmation: &Confirmation,
-) -> Result<Vec<Command>, Stop> {
-    let steps = study.plan_job(kind).await?.steps;
-    confirmation.require(study.plan(summary).await?)?;
-    Ok(steps)
+/// Returns the steps of a job, which for so few studies are executed directly. Fails if any study is protected.
+async fn plan_steps(studies: &[Study<'_>], kind: JobKind) -> Result<Vec<Command>, HttpError> {
+    let mut plan = jobs::Plan::default();
+    for study in studies {
+        plan.add(study.client, jobs::plan_request(kind), &study.scope)
+            .await?;
+    }
+    plan.check_unblocked()?;
+    if kind == JobKind::Delete
+        && let Some((protected, _)) = plan
+            .statuses()
+            .find(|(status, _)| !status.retention_reason.is_empty())
+    {
+        let rows = describe_study(studies[0].client, &protected.scope).await?;
+        let text = |field| {
+            rows.first()
+                .and_then(|row| row[field].as_str())
+                .unwrap_or_default()
+        };
+        let message = format!(
+            "no study was deleted, because “{}” of {} is protected: {}",
+            text("description"),
+            format_value(tags::PATIENT_NAME, text("name")),
+            protected.retention_reason
+        );
+        return Err(HttpError::new(StatusCode::CONFLICT, message));
+    }
+    if plan.steps.is_empty() {
+        return Err(HttpError::new(
+            StatusCode::NOT_FOUND,
+            "the study has no objects to which this applies",
+        ));
+    }
+    Ok(plan.steps)
 }
 
 /// Returns one page of the statuses that `request` selects, as the rows that `to_rows` derives.

@@ -30,9 +30,10 @@ use pacsvault_ports::peer::RequestError;
 
 use crate::{
     dicomweb::response::{HttpError, bad_request},
-    gateway::{Gateway, search_request},
+    gateway::Gateway,
     search::{Search, has_open_conflict},
 };
+use pacsvault_ports::peer::Find;
 
 const STUDIES_MAX: usize = 2_000;
 const SERIES_MAX: usize = 10_000;
@@ -328,7 +329,7 @@ async fn search(
     filters: Vec<Attribute>,
     rows_max: usize,
 ) -> Result<Vec<Row>, HttpError> {
-    let request = search_request(gateway.tenant(), level, filters, rows_max);
+    let request = Find::new(gateway.tenant(), level, filters, rows_max);
     let mut search = Search::new(&gateway.client, request);
     // An outdated index could list a corrected study under its former patient.
     search.disable_fallback();

@@ -29,6 +29,8 @@ pub(super) struct Delivery {
 pub(super) struct Router {
     routes: Mutex<Vec<Route>>,
     timeout: Duration,
+    /// The status for an instance that no retrieval has requested.
+    unrequested_status: u16,
 }
 
 /// A retrieval. Its channel is closed when it ends.
@@ -40,10 +42,11 @@ struct Route {
 }
 
 impl Router {
-    pub fn new(timeout: Duration) -> Arc<Self> {
+    pub fn new(timeout: Duration, unrequested_status: u16) -> Arc<Self> {
         Arc::new(Self {
             routes: Mutex::default(),
             timeout,
+            unrequested_status,
         })
     }
 
@@ -105,7 +108,7 @@ impl Router {
             .as_ref()
             .map_or("", |identity| identity.study_uid.as_str());
         let Some(route) = self.route(study_uid, &sop_instance) else {
-            return Ok(status::NOT_AUTHORIZED);
+            return Ok(self.unrequested_status);
         };
         let (sender, receiver) = oneshot::channel();
         let delivery = Delivery {

@@ -20,6 +20,7 @@ use pacsvault_dicom::{
 };
 use pacsvault_dimse::{
     association::{Association, NegotiatedContext, ReadTimeouts},
+    command::status,
     find_options::FindOptions,
 };
 use pacsvault_net::{limiter::PENDING_TIMEOUT, tls};
@@ -72,19 +73,23 @@ impl Receiver {
                     cause: format!("cannot resolve {}: {error}", settings.address),
                 })?;
         senders.extend(addresses.map(|address| address.ip()));
+        let acceptor = Acceptor {
+            ae_title: settings.calling_ae_title.clone(),
+            senders: senders.iter().map(IpAddr::to_canonical).collect(),
+            tls,
+            timeout: settings.timeout,
+            router: Router::new(settings.timeout, status::NOT_AUTHORIZED),
+            last_failure: Mutex::default(),
+        };
+        Self::bind(listen, Arc::new(acceptor)).await
+    }
+
+    async fn bind(listen: SocketAddr, acceptor: Arc<Acceptor>) -> Result<Self, RemoteError> {
         let listener = TcpListener::bind(listen).await.map_err(|error| {
             RemoteError::Settings(format!(
                 "cannot listen on {listen}: {error}; specify a free port on this host"
             ))
         })?;
-        let acceptor = Arc::new(Acceptor {
-            ae_title: settings.calling_ae_title.clone(),
-            senders: senders.iter().map(IpAddr::to_canonical).collect(),
-            tls,
-            timeout: settings.timeout,
-            router: Router::new(settings.timeout),
-            last_failure: Mutex::default(),
-        });
         let mut task = JoinSet::new();
         task.spawn(task::service(
             "C-MOVE receiver",
@@ -104,6 +109,31 @@ impl Receiver {
     /// a C-MOVE does not say why the archive could not connect.
     pub fn last_failure(&self) -> Option<String> {
         self.acceptor.last_failure.lock().clone()
+    }
+}
+
+/// Simulates a workstation: acknowledges the instances that are sent to it, and discards them.
+pub struct DiscardingReceiver {
+    _receiver: Receiver,
+}
+
+impl DiscardingReceiver {
+    /// Accepts associations for `ae_title` from the IP address of `listen`, until the value is dropped.
+    ///
+    /// # Errors
+    /// Fails if the port is not available.
+    pub async fn start(ae_title: &str, listen: SocketAddr) -> Result<Self, RemoteError> {
+        let acceptor = Acceptor {
+            ae_title: ae_title.to_owned(),
+            senders: vec![listen.ip()],
+            tls: None,
+            timeout: PENDING_TIMEOUT,
+            router: Router::new(PENDING_TIMEOUT, status::SUCCESS),
+            last_failure: Mutex::default(),
+        };
+        Ok(Self {
+            _receiver: Receiver::bind(listen, Arc::new(acceptor)).await?,
+        })
     }
 }
 

@@ -32,7 +32,7 @@ impl Session {
         contexts: Contexts,
         timeout: Duration,
     ) -> Result<Self, RemoteError> {
-        let router = Router::new(timeout);
+        let router = Router::new(timeout, pacsvault_dimse::command::status::NOT_AUTHORIZED);
         let proposal = Proposal {
             contexts: &contexts.proposed,
             scp_classes: contexts.scp_classes.iter().cloned().collect(),

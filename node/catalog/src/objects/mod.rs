@@ -425,12 +425,18 @@ pub(crate) fn noncurrent_versions(
 
 /// Returns the number of objects in a study or bucket that have a current version.
 pub fn object_count(view: &dyn View, scope: &ObjectScope) -> Result<u64, Error> {
+    Ok(collection_totals(view, scope)?.objects)
+}
+
+/// Returns the totals of a study or bucket, which are zero if it has no current version.
+pub fn collection_totals(
+    view: &dyn View,
+    scope: &ObjectScope,
+) -> Result<v1::CollectionRecord, Error> {
     let Some(collection) = &scope.collection else {
-        return Ok(0);
+        return Ok(v1::CollectionRecord::default());
     };
-    let totals: Option<v1::CollectionRecord> =
-        read_message(view, &keys::collection(&scope.tenant, collection))?;
-    Ok(totals.map_or(0, |totals| totals.objects))
+    Ok(read_message(view, &keys::collection(&scope.tenant, collection))?.unwrap_or_default())
 }
 
 /// Returns whether a study or bucket has ever had an object.

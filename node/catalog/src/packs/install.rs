@@ -98,7 +98,14 @@ pub(super) fn add_pack(
         .iter()
         .map(|entry| entry.size_bytes)
         .collect();
-    update_collection_totals(txn.overlay, txn.context, &pack.commit.key, &[], &sizes)?;
+    update_collection_totals(
+        txn.overlay,
+        txn.context,
+        &pack.commit.key,
+        &[],
+        &sizes,
+        txn.context.time.0,
+    )?;
     chunks::insert(txn.overlay, &study, first_versions)?;
     for (key, entry) in later_versions {
         add_row(txn, versions, key, &entry)?;

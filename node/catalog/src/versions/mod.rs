@@ -26,9 +26,8 @@ use pacsvault_model::{
     },
     pack::PackMember,
     wire::{
-        InvalidField, PlacementEncoding, copy_bytes, decode_framed, encode_framed,
-        failure_set_messages, parse_fixed, relocation_message, required, stored_version_message,
-        v1,
+        InvalidField, PlacementEncoding, copy_bytes, encode_framed, failure_set_messages,
+        parse_fixed, relocation_message, required, stored_version_message, v1,
     },
 };
 use placements::PlacementIds;
@@ -315,6 +314,7 @@ impl Versions {
             key,
             size(before).as_slice(),
             size(after).as_slice(),
+            after.map_or(0, |record| record.time_millis),
         )
     }
 
@@ -529,20 +529,18 @@ fn record_in_feed(
 }
 
 /// Updates the totals of the study or bucket of `key` when current versions with the sizes `before`
-/// are replaced by versions with the sizes `after`.
+/// are replaced by versions with the sizes `after`, which were stored at `stored_millis`.
 pub(crate) fn update_collection_totals(
     overlay: &mut Overlay<'_>,
     context: CommandContext<'_>,
     key: &ObjectKey,
     before: &[u64],
     after: &[u64],
+    stored_millis: u64,
 ) -> Result<(), Error> {
     let collection = key.collection();
-    let row = keys::collection(&key.tenant, &collection);
-    let totals: v1::CollectionRecord = match overlay.get(&row)? {
-        Some(bytes) => decode_framed("collection record", &bytes)?,
-        None => v1::CollectionRecord::default(),
-    };
+    let scope = ObjectScope::containing(key);
+    let totals = crate::objects::collection_totals(overlay, &scope)?;
     let adjust = |sum: u64, minus: u64, plus: u64| {
         sum.checked_sub(minus)
             .and_then(|rest| rest.checked_add(plus))
@@ -555,18 +553,13 @@ pub(crate) fn update_collection_totals(
     let objects = adjust(totals.objects, before.len() as u64, after.len() as u64)?;
     let size_bytes = adjust(totals.size_bytes, before.iter().sum(), after.iter().sum())?;
     tenant_usage::on_current_changed(overlay, &key.tenant, before, after)?;
-    if objects == 0 {
-        overlay.delete(row);
-    } else {
-        let totals = v1::CollectionRecord {
-            objects,
-            size_bytes,
-            changed_index: context.index.0,
-            changed_millis: context.time.0,
-        };
-        overlay.put(row, encode_framed(&totals));
-    }
-    Ok(())
+    let new = v1::CollectionRecord {
+        objects,
+        size_bytes,
+        arrived_millis: stored_millis,
+        ..Default::default()
+    };
+    tenant_usage::replace_collection_totals(overlay, context, &scope, totals, new)
 }
 
 pub(crate) fn missing_index() -> Queue {

@@ -164,6 +164,47 @@ fn ended_session_expires_after_the_next_day() {
 }
 
 #[test]
+fn sign_in_link_starts_one_short_session() {
+    let secret = [7; 32];
+    let create = GovernanceCommand::CreateSignIn(Digest::of(&secret));
+    let redeem = |replica: &mut Replica, minute: u64, secret, session: u8| {
+        let session = Digest([session; 32]);
+        let proposal = Proposal::new(
+            origin(),
+            [GovernanceCommand::RedeemSignIn { secret, session }.into()],
+        );
+        replica.propose(START + minute * 60_000, proposal) == [Outcome::Done]
+    };
+    let subject = |replica: &Replica, minute: u64, digest| {
+        sessions::subject_of(&replica.state, digest, WallMillis(START + minute * 60_000)).unwrap()
+    };
+
+    let mut replica = archive();
+    assert!(execute(&mut replica, 0, "", create.clone()));
+    assert!(!redeem(&mut replica, 11, secret, 1), "the link has expired");
+
+    let mut replica = archive();
+    assert!(execute(&mut replica, 0, "", create.clone()));
+    assert_eq!(
+        subject(&replica, 0, Digest::of(&secret)),
+        None,
+        "a link is not a session"
+    );
+    assert!(!redeem(&mut replica, 0, [8; 32], 1));
+    assert!(redeem(&mut replica, 1, secret, 1));
+    assert!(execute(&mut replica, 0, "", create));
+    assert!(
+        !redeem(&mut replica, 1, secret, 2),
+        "the link has been used"
+    );
+    assert_eq!(
+        subject(&replica, 60, Digest([1; 32])),
+        Some(origin().principal.to_string())
+    );
+    assert_eq!(subject(&replica, 62, Digest([1; 32])), None);
+}
+
+#[test]
 fn scheduled_purge_counts_as_destruction_only_after_a_short_time_in_the_trash() {
     let mut replica = archive();
     let key = key("main/1.0/1.3/1.4.0");

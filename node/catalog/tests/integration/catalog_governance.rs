@@ -1168,7 +1168,7 @@ fn audit_log_of_study_lifecycle_survives_erasure() {
     // Replicas of different builds must write the same bytes for these commands.
     assert_eq!(
         replica.machine.digest().to_string(),
-        "c19cbdea50224fc3e4fec7049eebbf8d14a2af79635105b92e6625f70719e1bc"
+        "273e57770d1a66f57921bc4600bd9b797195a06ee6e3376a4d0bce04bb5d516c"
     );
 }
 

@@ -955,7 +955,7 @@ fn state_digest_after_packing_is_stable() {
     pass_write_window(&mut replica);
     assert_eq!(
         replica.machine.digest().to_string(),
-        "17af1a1b43fdbc59601a20ed823eecf8fbce9d6f0b1b297e0410e836995a576e"
+        "ee681fdb064e2d038c2b754a218b448927cbb6b1240fe2d94d9c003105eeaa68"
     );
 }
 

@@ -111,6 +111,7 @@ fn usage(view: &dyn View, month: Option<&str>) -> v1::TenantUsage {
 /// Compares the totals of the tenant `main` with a recount of `scopes`, which contain all its data.
 pub fn check_tenant_usage(view: &dyn View, scopes: &[ObjectScope]) {
     let mut expected = v1::TenantUsageRecord::default();
+    let mut studies = std::collections::BTreeSet::new();
     for scope in scopes {
         for version in objects::all_versions(view, scope).unwrap() {
             let commit = &version.commit;
@@ -121,15 +122,27 @@ pub fn check_tenant_usage(view: &dyn View, scopes: &[ObjectScope]) {
             let current = objects::lookup(view, &commit.key, None).unwrap();
             if current.is_some_and(|current| current.version == version.version) {
                 expected.objects += 1;
+                studies.extend(
+                    commit
+                        .key
+                        .study()
+                        .map(|study| (commit.key.tenant.clone(), study.clone())),
+                );
                 expected.content_bytes += commit.size_bytes;
             }
         }
     }
+    expected.studies = studies.len() as u64;
     let usage = usage(view, None);
     let actual = v1::TenantUsageRecord {
         objects: usage.objects,
         content_bytes: usage.content_bytes,
         stored_bytes: usage.stored_bytes,
+        studies: tenant_usage::all_totals(view)
+            .unwrap()
+            .iter()
+            .map(|totals| totals.studies)
+            .sum(),
     };
     assert_eq!(actual, expected);
 }

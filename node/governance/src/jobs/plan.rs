@@ -125,7 +125,7 @@ async fn plan_selected(
         patient: request.patient.clone(),
         trashed: uses_trash,
         page_token: request.page_token.clone(),
-        describe_patients: matches!(kind, JobKind::Erase | JobKind::Expire),
+        describe_patients: uses_trash || matches!(kind, JobKind::Erase | JobKind::Expire),
         ..Default::default()
     };
     let page = explain_retention(context, selection).await?.into_inner();

@@ -108,7 +108,7 @@ pub fn warnings(node: &LocalNode) -> Result<Vec<Warning>, Error> {
         );
         Some(Warning::new(
             ErrorCode::JobIncomplete,
-            format!("{} job {id} {problem}", kind_name(job.kind())),
+            format!("the {} job {id} {problem}", kind_name(job.kind())),
             action,
         ))
     };

@@ -393,6 +393,17 @@ fn governance_commands() -> Vec<Sample> {
             GovernanceCommand::EndSession(Digest::of(b"")),
         ),
         (
+            "`create_sign_in`",
+            GovernanceCommand::CreateSignIn(Digest::of(b"")),
+        ),
+        (
+            "`redeem_sign_in`",
+            GovernanceCommand::RedeemSignIn {
+                secret: [0; 32],
+                session: Digest::of(b""),
+            },
+        ),
+        (
             "`acknowledge`",
             GovernanceCommand::Acknowledge(Default::default()),
         ),

@@ -1,4 +1,4 @@
-//! Determines which query keys C-FIND and QIDO-RS can match and return at each level.
+//! Determines which query keys a search can match and return at each level.
 
 use pacsvault_dicom::{IndexedAttribute, Level, query_keys, tags};
 use pacsvault_ports::peer::FindLevel;
