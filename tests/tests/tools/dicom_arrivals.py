@@ -143,7 +143,7 @@ def import_requires_a_choice_of_patient():
     for choice, patient_id in [("--issuer LAKESIDE", "P5"), ("--patient P6", "P6")]:
         outside = image("P5", JOHN)
         outside.save_as("outside.dcm", enforce_file_format=True)
-        assert "Doe^Jane" in str(cli("study import outside.dcm")[0]["same_id_in_archive"])
+        assert "Doe, Jane" in str(cli("study import outside.dcm")[0]["same_id_in_archive"])
         for wrong in ["--patient P5@HOME", "--issuer HOME"]:
             cli(f"study import outside.dcm {wrong} --yes", fails="PV-AMBIGUOUS-PATIENT")
         cli(f"study import outside.dcm {choice} --yes")
