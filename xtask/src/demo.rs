@@ -39,6 +39,9 @@ pub struct Options {
     /// Number of 512 KiB frames in the synthetic multi-frame instance
     #[arg(long, default_value_t = 48)]
     frames: u32,
+    /// Sites and nodes of the cluster
+    #[arg(long, default_value = "three-sites", value_parser = ["three-sites", "two-sites-witness"])]
+    topology: String,
 }
 
 /// Runs the demo.
@@ -53,7 +56,11 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     let has_dcmtk = prerequisites::DCMTK.provide_or_skip("the DICOM step of the demo")?;
     Build::Development.build_binaries(&["pacsvault", "pacsvault-node", "pacsvault-gateway"])?;
     let binary = std::path::absolute(Build::Development.bin_dir().join("pacsvault"))?;
-    let demo = Demo::start(&binary, &tools::target_dir().join("demo"))?;
+    let demo = Demo::start(
+        &binary,
+        &tools::target_dir().join("demo"),
+        &options.topology,
+    )?;
 
     let study =
         user_study.map_or_else(|| demo.create_study(1, options.slices, options.frames), Ok)?;
@@ -135,7 +142,7 @@ impl StoredFiles {
 }
 
 impl Demo {
-    fn start(binary: &Path, directory: &Path) -> anyhow::Result<Self> {
+    fn start(binary: &Path, directory: &Path, topology: &str) -> anyhow::Result<Self> {
         if directory.exists() {
             let mut info = DevCluster::isolated_command(binary, directory);
             let is_in_use =
@@ -158,16 +165,25 @@ impl Demo {
         let cluster = DevCluster::start(
             binary,
             directory,
-            &["--empty", "--data-dir", DATA_DIR, "--base-port", &base_port],
+            &[
+                "--empty",
+                "--data-dir",
+                DATA_DIR,
+                "--base-port",
+                &base_port,
+                "--topology",
+                topology,
+            ],
         )?;
         let demo = Self {
             cluster,
             directory: directory.to_owned(),
             started_at,
         };
-        demo.report(
-            "Started three sites with two nodes each, and a gateway, with `pacsvault dev`.",
-        );
+        demo.report(&format!(
+            "Started {} nodes and a gateway with `pacsvault dev --topology {topology}`.",
+            nodes(&demo.status()?).count()
+        ));
         Ok(demo)
     }
 
@@ -282,10 +298,10 @@ impl Demo {
     /// Destroys a node, waits until its shards are rebuilt on the others, and adds an empty node in
     /// its place.
     fn replace_lost_node(&self) -> anyhow::Result<()> {
-        let node = if self.status()?["leader"] == "c2" {
-            "c1"
+        let node = if self.status()?["leader"] == "b2" {
+            "b1"
         } else {
-            "c2"
+            "b2"
         };
         self.cluster.run(&["dev", "stop", node, "--wipe"])?;
         self.report(&format!("Killed node {node} and deleted its data."));
@@ -481,9 +497,16 @@ impl Demo {
         Ok(fs::remove_dir_all(&out)?)
     }
 
-    /// Waits until all six nodes are up and five of them vote, so that the cluster tolerates
+    /// Waits until all nodes are up and five of them vote, so that the cluster tolerates
     /// another site failure.
     fn wait_for_all_nodes(&self) -> anyhow::Result<()> {
+        let processes = self.cluster.info["processes"]
+            .as_array()
+            .into_iter()
+            .flatten();
+        let node_count = processes
+            .filter(|process| process["site"].is_string())
+            .count();
         self.wait_until("all nodes to be up", |status| {
             let up =
                 nodes(status).filter(|row| row["state"] == "up" && row["layout_state"] == "up");
@@ -492,7 +515,7 @@ impl Demo {
                 .iter()
                 .filter(|role| **role == "voter" || **role == "leader")
                 .count();
-            roles.len() == 6 && voters == 5 && status["leader"].is_string()
+            roles.len() == node_count && voters == 5 && status["leader"].is_string()
         })
     }
 

@@ -50,7 +50,7 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Store a study in a three-site cluster, kill a site, and verify failover and repair
+    /// Store a study in a local cluster, kill a site, and verify failover and repair
     Demo(demo::Options),
     /// Build the product binaries with the development profile
     Build,

@@ -2,12 +2,13 @@
 
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
+use serde::{Deserialize, Serialize};
 
 use crate::values::parse_bounded_duration;
 
 pub const AFTER_HELP: &str = "\
-The cluster has three sites (a, b and c) with two nodes each (a1, a2, b1, ...) and one gateway. It \
+The cluster has the sites a, b and c, with nodes named a1, a2, b1 and so on, and one gateway. It \
                               listens on 127.0.0.1 by default and runs until you press Ctrl-C. All \
                               nodes share one machine, so do not store real patient data.
 
@@ -16,6 +17,7 @@ While it runs, other pacsvault commands use it unless you have configured anothe
 Examples:
   pacsvault dev                       Start a cluster whose data is deleted when it stops
   pacsvault dev --empty               Start without the synthetic hospital
+  pacsvault dev --topology two-sites-witness
   pacsvault dev --data-dir ./cluster  Keep the data, or restart the cluster in that directory
   pacsvault dev --base-port 21000     Use ports 21000 to 21016
   pacsvault dev --bind 0.0.0.0        Accept DICOM, DICOMweb and S3 from other machines
@@ -37,11 +39,25 @@ pub struct Dev {
     /// require the same token [default: PACSVAULT_DEV_BIND, or 127.0.0.1]
     #[arg(long, value_name = "IP")]
     pub bind: Option<IpAddr>,
+    /// Sites and nodes of the cluster [default: three-sites, or the topology that the data
+    /// directory was created with]
+    #[arg(long)]
+    pub topology: Option<Topology>,
     /// Do not fill a new cluster with the studies and peers of a synthetic hospital
     #[arg(long)]
     pub empty: bool,
     #[command(subcommand)]
     pub command: Option<DevCommand>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Topology {
+    /// Three sites of two nodes
+    #[default]
+    ThreeSites,
+    /// Two sites of two nodes, and the witness c1
+    TwoSitesWitness,
 }
 
 #[derive(Debug, Subcommand)]

@@ -8,7 +8,7 @@
 //! application/          The configuration, certificate and keys of an application
 //! hosts/NAME/           The root directory of each node and of the gateway
 //! web-token             The token of the web interfaces that are not on a loopback address
-//! base-port             The first port of the cluster
+//! cluster.json          The topology and the first port of the cluster
 //! s3-access-key.json    The S3 credentials
 //! sample-cd/            A study to import
 //! logs/NAME.log         Output of each process
@@ -30,10 +30,11 @@ use std::{
 };
 
 use pacsvault_admin::installation::CLIENT_CONFIG_FILE;
+use pacsvault_cli_args::dev::Topology;
 use pacsvault_runtime::files::{FileLock, IfExists};
 use pacsvault_security::http_auth::generate_token;
-use pacsvault_view::text::path_text;
-use serde_json::Value;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use tempfile::TempDir;
 use toml::Table;
 
@@ -48,21 +49,34 @@ pub const OPERATOR_CONFIG: &str = CLIENT_CONFIG_FILE;
 pub const GATEWAY_CLIENT_CONFIG: &str = "application/config.toml";
 const LOCK_FILE: &str = "pacsvault-dev.lock";
 const CREATING_FILE: &str = "creating";
-const BASE_PORT_FILE: &str = "base-port";
+const SHAPE_FILE: &str = "cluster.json";
 const WEB_TOKEN_FILE: &str = "web-token";
+
+/// The properties that a cluster keeps from its creation. The nodes record each other's addresses,
+/// so the ports cannot change.
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+struct Shape {
+    topology: Topology,
+    base_port: u16,
+}
 
 /// A data directory that this process has locked. A temporary directory is deleted when the value
 /// is dropped.
 pub struct DataDirectory {
     path: PathBuf,
+    shape: Shape,
     _lock: FileLock,
     temporary: Option<TempDir>,
 }
 
 impl DataDirectory {
     /// Locks `path`, creating it if necessary, or creates a temporary directory if `path` is
-    /// `None`.
-    pub fn open(path: Option<&Path>) -> Result<Self, Error> {
+    /// `None`. An existing cluster must have the requested topology and port.
+    pub fn open(
+        path: Option<&Path>,
+        topology: Option<Topology>,
+        base_port: Option<u16>,
+    ) -> Result<Self, Error> {
         let (path, temporary) = match path {
             Some(path) => (path.to_owned(), None),
             None => {
@@ -87,15 +101,35 @@ impl DataDirectory {
         }
         let file =
             File::create(&lock_path).map_err(|error| Error::file("create", &lock_path, error))?;
-        match FileLock::try_acquire(file) {
-            Ok(lock) => Ok(Self {
+        let lock = FileLock::try_acquire(file).map_err(|error| match error {
+            TryLockError::WouldBlock => Error::AlreadyRunning(path.clone()),
+            TryLockError::Error(error) => Error::file("lock", &lock_path, error),
+        })?;
+        let existing = (!is_new(&path)).then(|| read_shape(&path)).transpose()?;
+        let shape = Shape {
+            topology: topology
+                .or(existing.map(|shape| shape.topology))
+                .unwrap_or_default(),
+            base_port: base_port
+                .or(existing.map(|shape| shape.base_port))
+                .unwrap_or(DEFAULT_BASE_PORT),
+        };
+        if let Some(existing) = existing.filter(|existing| *existing != shape) {
+            return Err(Error::ShapeChanged {
                 path,
-                _lock: lock,
-                temporary,
-            }),
-            Err(TryLockError::WouldBlock) => Err(Error::AlreadyRunning(path)),
-            Err(TryLockError::Error(error)) => Err(Error::file("lock", &lock_path, error)),
+                shape: json!(existing),
+            });
         }
+        Ok(Self {
+            path,
+            shape,
+            _lock: lock,
+            temporary,
+        })
+    }
+
+    pub fn topology(&self) -> Topology {
+        self.shape.topology
     }
 
     pub fn path(&self) -> &Path {
@@ -107,42 +141,24 @@ impl DataDirectory {
     }
 
     /// Returns the ports to use, and fails if they are not available.
-    ///
-    /// The nodes record each other's addresses, so a cluster keeps the ports that it was created
-    /// with.
-    pub fn select_ports(&self, requested: Option<u16>, gateway_ip: IpAddr) -> Result<Ports, Error> {
-        if self.is_new() {
-            let ports = Ports {
-                base: requested.unwrap_or(DEFAULT_BASE_PORT),
-                gateway_ip,
-            };
-            let origin = if control::default_cluster().is_some() {
-                PortOrigin::SecondCluster
-            } else {
-                PortOrigin::NewCluster
-            };
-            return ports.check_available(origin).map(|()| ports);
-        }
-        let path = self.path.join(BASE_PORT_FILE);
-        let text = fs::read_to_string(&path).map_err(|error| Error::file("read", &path, error))?;
-        let base = text.trim().parse().map_err(|_| {
-            Error::unavailable(format!("{} does not contain a port", path_text(&path)))
-        })?;
-        if requested.is_some_and(|requested| requested != base) {
-            return Err(Error::BasePortChanged {
-                path: self.path.clone(),
-                base,
-            });
-        }
-        let ports = Ports { base, gateway_ip };
-        ports
-            .check_available(PortOrigin::ExistingCluster)
-            .map(|()| ports)
+    pub fn select_ports(&self, gateway_ip: IpAddr) -> Result<Ports, Error> {
+        let origin = if !self.is_new() {
+            PortOrigin::ExistingCluster
+        } else if control::default_cluster().is_some() {
+            PortOrigin::SecondCluster
+        } else {
+            PortOrigin::NewCluster
+        };
+        let ports = Ports {
+            base: self.shape.base_port,
+            gateway_ip,
+        };
+        ports.check_available(origin).map(|()| ports)
     }
 
     /// Returns whether the cluster has yet to be created.
     pub fn is_new(&self) -> bool {
-        !self.path.join(BASE_PORT_FILE).exists() || self.path.join(CREATING_FILE).exists()
+        is_new(&self.path)
     }
 
     /// Prepares the directory for a start. An existing cluster keeps its edited settings, but is
@@ -159,10 +175,7 @@ impl DataDirectory {
         }
         if self.is_new() {
             write_private_file(&self.path.join(CREATING_FILE), "")?;
-            write_private_file(
-                &self.path.join(BASE_PORT_FILE),
-                &format!("{}\n", ports.base),
-            )?;
+            self.write_shape()?;
         }
         if !self.path.join(WEB_TOKEN_FILE).exists() {
             write_private_file(&self.path.join(WEB_TOKEN_FILE), &generate_token())?;
@@ -177,19 +190,28 @@ impl DataDirectory {
     /// Creates the cluster on its first node. The caller must start that node as soon as it
     /// [is enrolled](Self::is_enrolled).
     pub fn create_cluster(&self, ports: Ports) -> impl Future<Output = Result<(), Error>> + use<> {
-        let command = "cluster create --sites 2,2,2 --development-policy --out . --site a";
+        let command = "cluster create --development-policy --out . --site a --sites";
+        let sites = match self.topology() {
+            Topology::ThreeSites => "2,2,2",
+            Topology::TwoSitesWitness => "2,2 --witness",
+        };
         let options = self.host_options(NODES[0], ports);
         let path = self.path.clone();
         async move {
-            let command = format!("{command} {}", options?);
+            let command = format!("{command} {sites} {}", options?);
             run_cli(&path, command.split(' ')).await.map(drop)
         }
     }
 
     /// Enrolls a node or the gateway.
     pub async fn enroll(&self, process: &str, ports: Ports) -> Result<(), Error> {
-        let holder = topology::site_of(process)
-            .map_or_else(|| "gateway@a".to_owned(), |site| format!("node@{site}"));
+        let holder = match topology::site_of(process) {
+            None => "gateway@a".to_owned(),
+            Some(site) if topology::is_witness(self.topology(), process) => {
+                format!("witness@{site}")
+            }
+            Some(site) => format!("node@{site}"),
+        };
         self.join(&holder, &self.host_options(process, ports)?)
             .await
     }
@@ -206,10 +228,11 @@ impl DataDirectory {
         let marker = self.path.join(CREATING_FILE);
         fs::remove_file(&marker).map_err(|error| Error::file("delete", &marker, error))?;
         // If the marker returned after a power failure, the next start would delete the data.
-        write_private_file(
-            &self.path.join(BASE_PORT_FILE),
-            &format!("{}\n", ports.base),
-        )
+        self.write_shape()
+    }
+
+    fn write_shape(&self) -> Result<(), Error> {
+        write_private_file(&self.path.join(SHAPE_FILE), &json!(self.shape).to_string())
     }
 
     pub fn is_enrolled(&self, process: &str) -> bool {
@@ -261,13 +284,17 @@ impl DataDirectory {
         let mut options =
             format!("--root {root} --address 127.0.0.1 --settings {root}/settings.toml");
         let mut settings = topology::listeners(process, ports);
+        create_private_directory(&self.root(process))?;
         if process == GATEWAY {
-            create_private_directory(&self.root(process))?;
             options.push_str(" --name dev");
         } else {
-            create_private_directory(&self.root(process).join("volume"))?;
-            options.push_str(&format!(" --name {process} --disk {root}/volume"));
+            options.push_str(&format!(" --name {process}"));
             settings.extend(topology::node_settings(process, ports));
+            if !topology::is_witness(self.topology(), process) {
+                create_private_directory(&self.root(process).join("volume"))?;
+                options.push_str(&format!(" --disk {root}/volume"));
+                settings.extend(topology::volume_settings());
+            }
         }
         write_private_file(
             &self.root(process).join("settings.toml"),
@@ -301,6 +328,16 @@ pub fn is_data_directory(path: &Path) -> bool {
     path.join(LOCK_FILE).exists()
 }
 
+fn is_new(data_dir: &Path) -> bool {
+    !data_dir.join(SHAPE_FILE).exists() || data_dir.join(CREATING_FILE).exists()
+}
+
+fn read_shape(data_dir: &Path) -> Result<Shape, Error> {
+    let path = data_dir.join(SHAPE_FILE);
+    let read = || Ok(serde_json::from_slice(&fs::read(&path)?)?);
+    read().map_err(|error| Error::file("read", &path, error))
+}
+
 /// Atomically creates or replaces a file that only the current user can read.
 pub fn write_private_file(path: &Path, text: &str) -> Result<(), Error> {
     pacsvault_runtime::files::write(path, text.as_bytes(), 0o600, IfExists::Replace)
@@ -327,7 +364,7 @@ mod tests {
 
     #[test]
     fn restart_without_an_address_returns_to_loopback() {
-        let directory = DataDirectory::open(None).expect("a temporary directory");
+        let directory = DataDirectory::open(None, None, None).expect("a temporary directory");
         let ports = |ip: &str| Ports {
             base: DEFAULT_BASE_PORT,
             gateway_ip: ip.parse().expect("an address"),

@@ -53,13 +53,13 @@ pub enum Error {
     /// The data directory contains unrelated files.
     #[error("cannot use {}: it is not empty and is not a development cluster", path_text(.0))]
     DirectoryNotEmpty(PathBuf),
-    /// An existing cluster was started with another base port.
-    #[error("the cluster in {} was created with base port {base}", path_text(path))]
-    BasePortChanged {
+    /// An existing cluster was started with another topology or base port.
+    #[error("the cluster in {} was created with {shape}", path_text(path))]
+    ShapeChanged {
         /// The data directory.
         path: PathBuf,
-        /// The base port of the existing cluster.
-        base: u16,
+        /// The topology and the base port of the existing cluster.
+        shape: serde_json::Value,
     },
     /// Another process listens on one of the ports.
     #[error(

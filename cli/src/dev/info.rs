@@ -2,12 +2,14 @@
 
 use std::path::PathBuf;
 
+use pacsvault_cli_args::dev::Topology;
 use serde::{Deserialize, Serialize};
 
 /// The output of `pacsvault dev --json` and of its subcommands.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ClusterInfo {
     pub data_dir: PathBuf,
+    pub topology: Topology,
     /// Whether the data directory is deleted when the cluster stops.
     pub temporary: bool,
     /// Client configuration file with an operator certificate.

@@ -1,4 +1,4 @@
-//! A three-site cluster with a gateway on one machine, for evaluation and development.
+//! A cluster with a gateway on one machine, for evaluation and development.
 //!
 //! The cluster consists of ordinary `pacsvault-node` and `pacsvault-gateway` processes with
 //! generated configuration files, so it behaves like a production cluster. The [`supervisor`] runs
@@ -26,4 +26,4 @@ mod topology;
 pub use error::{Error, PortOrigin};
 pub use processes::find_binary;
 pub use signals::TerminationSignals;
-pub use topology::{GATEWAY, NODES, site_of};
+pub use topology::{GATEWAY, nodes, site_of};

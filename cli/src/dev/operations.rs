@@ -25,8 +25,9 @@ pub async fn info(data_dir: &Path) -> Result<ClusterInfo, Error> {
 
 /// Returns whether any process of `target` is running.
 pub async fn is_running(data_dir: &Path, target: &str) -> Result<bool, Error> {
-    let names = topology::resolve_target(target)?;
-    Ok(info(data_dir).await?.running_count(&names) > 0)
+    let info = info(data_dir).await?;
+    let names = topology::resolve_target(info.topology, target)?;
+    Ok(info.running_count(&names) > 0)
 }
 
 /// Stops the cluster, and waits until its data directory is released.
@@ -37,7 +38,7 @@ pub async fn shut_down(data_dir: &Path) -> Result<(), Error> {
 /// Kills the processes of `target`. With `wipe`, the target must be a node, and its data is
 /// deleted.
 pub async fn stop(data_dir: &Path, target: &str, wipe: bool) -> Result<ClusterInfo, Error> {
-    topology::resolve_target(target)?;
+    topology::resolve_target(info(data_dir).await?.topology, target)?;
     if wipe && !topology::NODES.contains(&target) {
         return Err(Error::WipeRequiresNode(target.to_owned()));
     }
@@ -62,11 +63,9 @@ pub struct Started {
 
 /// Starts the processes of `target`, and waits until each is serving requests.
 pub async fn start(data_dir: &Path, target: &str) -> Result<Started, Error> {
-    let names = topology::resolve_target(target)?;
-    let was_running = control::call(data_dir, &Request::Info)
-        .await?
-        .running_count(&names)
-        == names.len();
+    let before = info(data_dir).await?;
+    let names = topology::resolve_target(before.topology, target)?;
+    let was_running = before.running_count(&names) == names.len();
     let mut info = control::call(
         data_dir,
         &Request::Start {

@@ -3,6 +3,7 @@
 use std::{path::Path, time::Duration};
 
 use futures::future::join_all;
+use pacsvault_cli_args::dev::Topology;
 use pacsvault_client::{Client, Config, Settings, status::NODE_STATUS_TIMEOUT};
 use pacsvault_model::layout::NodeState;
 use pacsvault_ports::peer::{GetStatus, NodeStatus, PeerExt, Target};
@@ -14,7 +15,7 @@ use tokio::{
 use crate::dev::{
     Error,
     directory::OPERATOR_CONFIG,
-    topology::{NODES, VOTER_COUNT},
+    topology::{self, VOTER_COUNT},
 };
 
 pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -51,11 +52,16 @@ pub async fn node_statuses(client: &Client, addresses: &[String]) -> Vec<NodeSta
 }
 
 /// Returns whether new writes would survive the loss of any site: all nodes follow a leader, the
-/// voters are spread over the sites, and every node has a volume that is in service.
-pub async fn is_fully_available(client: &Client, statuses: &[NodeStatus]) -> bool {
+/// voters are spread over the sites, and every storage node has a volume that is in service.
+pub async fn is_fully_available(
+    client: &Client,
+    topology: Topology,
+    statuses: &[NodeStatus],
+) -> bool {
+    let nodes = topology::nodes(topology);
     let has_joined =
         |status: &NodeStatus| status.leader.is_some() && status.voters.len() == VOTER_COUNT;
-    if statuses.len() < NODES.len() || !statuses.iter().all(has_joined) {
+    if statuses.len() < nodes.len() || !statuses.iter().all(has_joined) {
         return false;
     }
     let Ok(layout) = &client.admin().status().await.layout else {
@@ -69,7 +75,10 @@ pub async fn is_fully_available(client: &Client, statuses: &[NodeStatus]) -> boo
         .nodes
         .values()
         .filter(|node| node.state == NodeState::Up);
-    nodes_up.count() >= NODES.len() && usable_volumes.count() >= NODES.len()
+    let storage_nodes = nodes
+        .iter()
+        .filter(|node| !topology::is_witness(topology, node));
+    nodes_up.count() >= nodes.len() && usable_volumes.count() >= storage_nodes.count()
 }
 
 /// Returns whether `GET /readyz` succeeds at `address`.

@@ -4,11 +4,11 @@
 use std::{
     fs,
     net::IpAddr,
-    path::Path,
     pin::pin,
     time::{Duration, Instant},
 };
 
+use pacsvault_cli_args::dev::Dev;
 use pacsvault_remote::DiscardingReceiver;
 use tokio::{
     net::{UnixListener, UnixStream},
@@ -56,26 +56,23 @@ pub enum Event<'a> {
     Stopping,
 }
 
-/// Runs a development cluster until it receives a termination signal or a shutdown request. Without
-/// `data_dir`, the data is stored in a temporary directory. DICOM, DICOMweb and S3 listen on
-/// `gateway_ip`. A new cluster receives a synthetic hospital unless `is_empty` is set.
+/// Runs a development cluster until it receives a termination signal or a shutdown request. DICOM,
+/// DICOMweb and S3 listen on `gateway_ip`.
 ///
 /// The future must run on the main thread, because the processes are killed when the thread that
 /// started them exits.
 ///
 /// # Errors
 /// Fails if the cluster cannot be started. All processes are stopped in any case.
-pub async fn run(
-    data_dir: Option<&Path>,
-    base_port: Option<u16>,
-    gateway_ip: IpAddr,
-    is_empty: bool,
-    on_event: &dyn Fn(Event),
-) -> Result<(), Error> {
+pub async fn run(options: &Dev, gateway_ip: IpAddr, on_event: &dyn Fn(Event)) -> Result<(), Error> {
     let mut signals = TerminationSignals::install()?;
     let processes = Processes::new()?;
-    let directory = DataDirectory::open(data_dir)?;
-    let ports = directory.select_ports(base_port, gateway_ip)?;
+    let directory = DataDirectory::open(
+        options.data_dir.as_deref(),
+        options.topology,
+        options.base_port,
+    )?;
+    let ports = directory.select_ports(gateway_ip)?;
     let mut supervisor = Supervisor {
         processes,
         directory,
@@ -85,7 +82,7 @@ pub async fn run(
 
     on_event(Event::Starting);
     let outcome = tokio::select! {
-        outcome = supervisor.start_and_serve(is_empty) => outcome.map(Some),
+        outcome = supervisor.start_and_serve(options.empty) => outcome.map(Some),
         () = signals.recv() => Ok(None),
     };
     if outcome.is_ok() {
@@ -119,6 +116,10 @@ struct PendingShutdown {
 }
 
 impl Supervisor<'_> {
+    fn nodes(&self) -> impl Iterator<Item = &'static str> + use<> {
+        topology::nodes(self.directory.topology()).iter().copied()
+    }
+
     async fn start_and_serve(&mut self, is_empty: bool) -> Result<PendingShutdown, Error> {
         let started_at = Instant::now();
         let needs_hospital = self.directory.is_new() && !is_empty;
@@ -166,22 +167,26 @@ impl Supervisor<'_> {
         let is_restart = !self.directory.is_new();
         if !is_restart {
             self.create_cluster().await?;
-            for node in &NODES[1..] {
+            for node in self.nodes().skip(1) {
                 self.directory.enroll(node, self.ports).await?;
             }
         }
         // A node that was wiped stays stopped.
-        for node in NODES {
+        for node in self.nodes() {
             if self.directory.is_enrolled(node) {
                 self.processes.start(node, &self.directory)?;
             }
         }
         let client = readiness::connect(self.directory.path())?;
+        let addresses: Vec<String> = self
+            .nodes()
+            .filter_map(|node| self.ports.grpc_address(node))
+            .collect();
         let started_at = Instant::now();
         loop {
             for report in self.exit_reports() {
-                let running = NODES
-                    .into_iter()
+                let running = self
+                    .nodes()
                     .filter(|node| self.processes.pid(node).is_some())
                     .count();
                 if !is_restart || running <= topology::VOTER_COUNT / 2 {
@@ -189,8 +194,8 @@ impl Supervisor<'_> {
                 }
                 (self.on_event)(Event::Exited(&report));
             }
-            let statuses = readiness::node_statuses(&client, &self.ports.endpoints()).await;
-            if readiness::is_fully_available(&client, &statuses).await {
+            let statuses = readiness::node_statuses(&client, &addresses).await;
+            if readiness::is_fully_available(&client, self.directory.topology(), &statuses).await {
                 if is_restart {
                     // The cluster may have been stopped for weeks. If this fails, health reports it.
                     let _ =
@@ -307,11 +312,11 @@ impl Supervisor<'_> {
     }
 
     async fn stop(&mut self, target: &str, wipe: bool) -> Result<(), Error> {
-        let names = topology::resolve_target(target)?;
+        let names = topology::resolve_target(self.directory.topology(), target)?;
         // A node may be wiped only while all other nodes are running. A wiped node cannot run until
         // it has been replaced, so this rule also prevents wiping a majority of the voters.
-        let stopped = NODES
-            .into_iter()
+        let stopped = self
+            .nodes()
             .find(|node| *node != target && self.processes.pid(node).is_none());
         if let Some(node) = stopped.filter(|_| wipe) {
             return Err(Error::unavailable(format!(
@@ -333,7 +338,7 @@ impl Supervisor<'_> {
     }
 
     async fn start(&mut self, target: &str) -> Result<(), Error> {
-        let names = topology::resolve_target(target)?;
+        let names = topology::resolve_target(self.directory.topology(), target)?;
         for name in names {
             if !self.directory.is_enrolled(name) {
                 let result = self.directory.enroll(name, self.ports).await;
@@ -374,13 +379,12 @@ impl Supervisor<'_> {
             operations_url: format!("http://{}", self.ports.operations_address(name)),
             log: self.directory.log_path(name),
         };
-        let running_node = NODES
-            .into_iter()
-            .find(|node| self.processes.pid(node).is_some());
+        let running_node = self.nodes().find(|node| self.processes.pid(node).is_some());
         let data_dir = self.directory.path();
         let ports = self.ports.for_local_clients();
         ClusterInfo {
             data_dir: data_dir.to_owned(),
+            topology: self.directory.topology(),
             temporary: self.directory.is_temporary(),
             config: data_dir.join(OPERATOR_CONFIG),
             gateway_client_config: data_dir.join(GATEWAY_CLIENT_CONFIG),
@@ -399,11 +403,7 @@ impl Supervisor<'_> {
                 access_key: access_key.clone(),
             },
             console_url: running_node.map(|node| process_info(node).operations_url),
-            processes: NODES
-                .into_iter()
-                .chain([GATEWAY])
-                .map(process_info)
-                .collect(),
+            processes: self.nodes().chain([GATEWAY]).map(process_info).collect(),
         }
     }
 }

@@ -1,22 +1,23 @@
-//! The fixed shape of the development cluster: its processes, their ports and their settings.
+//! The shape of the development cluster: its processes, their ports and their settings.
 
 use std::{
     io::ErrorKind,
     net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener},
 };
 
+use pacsvault_cli_args::dev::Topology;
 use toml::{Table, toml};
 
 use crate::dev::{Error, PortOrigin};
 
 /// The registered DICOM port. The other ports follow it.
 pub const DEFAULT_BASE_PORT: u16 = 11112;
-/// The nodes, each named after its site. The first one creates the cluster.
+/// The nodes of the largest topology, each named after its site. The first one creates the cluster.
 pub const NODES: [&str; 6] = ["a1", "a2", "b1", "b2", "c1", "c2"];
 /// The name of the gateway process.
 pub const GATEWAY: &str = "gateway";
 pub const AE_TITLE: &str = "PACSVAULT";
-/// Number of Raft voters that the cluster chooses among six nodes.
+/// Number of Raft voters that the cluster chooses in either topology.
 pub const VOTER_COUNT: usize = 5;
 
 const PORT_COUNT: u16 = 17;
@@ -30,10 +31,23 @@ pub fn site_of(process: &str) -> Option<&str> {
     NODES.contains(&process).then(|| &process[..1])
 }
 
+/// Returns the nodes of a topology, including its witness.
+pub fn nodes(topology: Topology) -> &'static [&'static str] {
+    match topology {
+        Topology::ThreeSites => &NODES,
+        Topology::TwoSitesWitness => &NODES[..5],
+    }
+}
+
+pub fn is_witness(topology: Topology, node: &str) -> bool {
+    topology == Topology::TwoSitesWitness && node == "c1"
+}
+
 /// Returns the processes that `target` names: the nodes of a site, one node, or the gateway.
-pub fn resolve_target(target: &str) -> Result<Vec<&'static str>, Error> {
+pub fn resolve_target(topology: Topology, target: &str) -> Result<Vec<&'static str>, Error> {
     let matches = |process: &&str| *process == target || site_of(process) == Some(target);
-    let processes: Vec<&str> = NODES.into_iter().chain([GATEWAY]).filter(matches).collect();
+    let all = nodes(topology).iter().copied().chain([GATEWAY]);
+    let processes: Vec<&str> = all.filter(matches).collect();
     if processes.is_empty() {
         return Err(Error::UnknownTarget(target.to_owned()));
     }
@@ -137,14 +151,6 @@ impl Ports {
         };
         SocketAddr::new(ip, self.base.saturating_add(offset)).to_string()
     }
-
-    /// Returns the gRPC addresses of all nodes.
-    pub fn endpoints(self) -> Vec<String> {
-        NODES
-            .into_iter()
-            .filter_map(|node| self.grpc_address(node))
-            .collect()
-    }
 }
 
 fn node_index(process: &str) -> Option<u16> {
@@ -170,8 +176,12 @@ pub fn node_settings(node: &str, ports: Ports) -> Table {
         listen = (address.clone())
         advertise = address
         data_dir = "../../data"
-        volumes = [{path = "../../volume", capacity = "4GiB"}]
     }
+}
+
+/// Returns the additional settings of a node that stores shards.
+pub fn volume_settings() -> Table {
+    toml! { volumes = [{path = "../../volume", capacity = "4GiB"}] }
 }
 
 /// Returns the settings of a process that depend on [`Ports::gateway_ip`].

@@ -119,7 +119,13 @@ fn stored_study_survives_site_outage_and_restart() -> Result<()> {
         Ok(())
     };
 
-    let cluster = installation.start(&["--empty", "--data-dir", &data_dir])?;
+    let cluster = installation.start(&[
+        "--empty",
+        "--data-dir",
+        &data_dir,
+        "--topology",
+        "two-sites-witness",
+    ])?;
     cluster.run(&["health", "--wait"])?;
     cluster.run(&[
         "study", "generate", "study", "--slices", "3", "--frames", "0", "--seed", "1",
@@ -134,15 +140,19 @@ fn stored_study_survives_site_outage_and_restart() -> Result<()> {
     installation.expect_failure(&["status"], &["PV-NODE-UNREACHABLE", "nodes unreachable"])?;
     assert_retrievable()?;
     cluster.run(&["dev", "restart", "a", "--down-for", "100ms"])?;
-    cluster.run(&["dev", "stop", "c2", "--wipe"])?;
+    cluster.run(&["dev", "stop", "b2", "--wipe"])?;
     installation.expect_failure(
         &["dev", "stop", "b1", "--wipe"],
-        &["while node c2 is stopped"],
+        &["while node b2 is stopped"],
     )?;
     let access_key = cluster.info["s3"].clone();
     cluster.run(&["dev", "shutdown"])?;
     drop(cluster);
     installation.expect_failure(&["ls"], &["PV-INVALID-CONFIG"])?;
+    installation.expect_failure(
+        &["dev", "--data-dir", &data_dir, "--topology", "three-sites"],
+        &["was created with", "two-sites-witness"],
+    )?;
 
     let cluster = installation.start(&["--data-dir", &data_dir])?;
     ensure!(

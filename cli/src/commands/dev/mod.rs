@@ -10,8 +10,9 @@ use std::{
 };
 
 use pacsvault_cli::dev::{
-    Error, GATEWAY, NODES, PortOrigin, TerminationSignals,
+    Error, GATEWAY, PortOrigin, TerminationSignals,
     info::ClusterInfo,
+    nodes,
     operations::{self, Started},
     selection::{configured_or_default, is_selected},
     site_of,
@@ -49,12 +50,11 @@ pub async fn run(context: &Context, args: Dev) -> Result<(), Failure> {
                  network."
             ));
         }
-        let data_dir = args.data_dir.as_deref();
-        return Ok(supervisor::run(data_dir, args.base_port, listen, args.empty, &on_event).await?);
+        return Ok(supervisor::run(&args, listen, &on_event).await?);
     };
-    if args.base_port.is_some() || args.bind.is_some() || args.empty {
+    if args.base_port.is_some() || args.bind.is_some() || args.topology.is_some() || args.empty {
         return Err(Failure::usage(
-            "--base-port, --bind and --empty cannot be combined with a subcommand",
+            "--base-port, --bind, --topology and --empty cannot be combined with a subcommand",
         )
         .with_hint("select a running cluster with --data-dir"));
     }
@@ -164,7 +164,8 @@ fn describe_target(target: &str) -> String {
 
 async fn stop(data_dir: &Path, target: &str, wipe: bool) -> Result<ClusterInfo, Failure> {
     let info = operations::stop(data_dir, target, wipe).await?;
-    if info.running_count(&NODES) <= NODES.len() / 2 {
+    let nodes = nodes(info.topology);
+    if info.running_count(nodes) <= nodes.len() / 2 {
         eprint_line(
             "warning: at least half of the nodes are stopped. Reads and writes may fail until you \
              start some again.",
@@ -193,7 +194,7 @@ async fn start(context: &Context, data_dir: &Path, target: &str) -> Result<(), F
 
 fn print_event(context: &Context, event: Event) {
     match event {
-        Event::Starting => eprint_line("Starting a development cluster with three sites..."),
+        Event::Starting => eprint_line("Starting a development cluster..."),
         Event::Ready(info, startup) => {
             context.out.print(&ClusterSummary {
                 info,
@@ -332,19 +333,19 @@ impl From<Error> for Failure {
             Error::DirectoryNotEmpty(_) => {
                 unavailable.with_hint("specify a new or empty directory with --data-dir")
             }
-            Error::BasePortChanged { .. } => Self::usage(message)
-                .with_hint("omit --base-port, or create a cluster in another directory"),
+            Error::ShapeChanged { .. } => Self::usage(message).with_hint(
+                "omit --topology and --base-port, or create a cluster in another directory",
+            ),
             Error::PortInUse { origin, .. } | Error::Listen { origin, .. } => {
                 unavailable.with_hint(port_hint(origin))
             }
             Error::BinaryNotFound { .. } => unavailable.with_hint(
                 "install pacsvault, pacsvault-node and pacsvault-gateway in the same directory",
             ),
-            Error::UnknownTarget(_) => Self::usage(message).with_hint(format!(
-                "specify a site (a, b or c), a node ({}), or {GATEWAY}; to stop everything, run \
-                 `pacsvault dev shutdown`",
-                NODES.join(", ")
-            )),
+            Error::UnknownTarget(_) => Self::usage(message).with_hint(
+                "specify a site or a process that `pacsvault dev info` lists; to stop everything, \
+                 run `pacsvault dev shutdown`",
+            ),
             Error::WipeRequiresNode(target) => Self::usage(format!(
                 "cannot wipe {target}: --wipe applies to a single node, such as a1"
             )),
