@@ -17,8 +17,9 @@ STUDIES_PER_DAY = 100
 # Each block of studies has its own patients. The size of an archive is a multiple of this.
 BLOCK_STUDIES = 500
 BLOCK_PATIENTS = 125
-# The first study of a block has this many instances. The others have one.
-SERIES_INSTANCES = 40
+# One in this many studies is a CT of 200 to 400 instances. The others have one instance.
+CT_INTERVAL = 20
+CT_OFFSET = 15
 # The studies that the measurements add have numbers from here, and a patient each.
 FIRST_ADDED = 50_000_000
 MODALITIES = ["DX"] * 9 + ["US"] * 4 + ["CT"] * 4 + ["MR"] * 2 + ["MG"]
@@ -70,7 +71,7 @@ class Study:
         is_added = number >= FIRST_ADDED
         offset = number % BLOCK_STUDIES
         self.patient = number if is_added else number - offset + offset % BLOCK_PATIENTS
-        self.instance_count = 1 if offset or is_added else SERIES_INSTANCES
+        self.instance_count = 200 + number % 201 if number % CT_INTERVAL == CT_OFFSET and not is_added else 1
         self.uid = random_uid(f"study {number}")
         self.series_uid = random_uid(f"series {number}")
         self.accession_number = f"A{number:09}"
@@ -89,6 +90,9 @@ class Study:
     def of_same_day(self):
         first = self.number - self.number % STUDIES_PER_DAY
         return [Study(first + offset) for offset in range(STUDIES_PER_DAY)]
+
+    def nearest_ct(self):
+        return Study(self.number - self.number % CT_INTERVAL + CT_OFFSET)
 
     def instance_uid(self, index=0):
         return random_uid(f"instance {self.number} {index}")

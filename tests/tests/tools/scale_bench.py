@@ -1,4 +1,4 @@
-"""Fills a running cluster with tiny studies, and measures requests and maintenance tasks at each size.
+"""Fills a running cluster with tiny images, and measures requests and maintenance tasks at each size.
 
 The output directory keeps the cluster and the results. Repeat the command to resume, or delete the directory to start
 again. docs/evaluation/benchmarks.md has the latest results.
@@ -495,8 +495,9 @@ class Benchmark:
     def measure_orthanc(self):
         def upload(numbers):
             with Client(server) as client:
-                for file in files(numbers):
-                    client.web("/instances", {}, file)
+                # Orthanc receives one instance of each study, so that it reaches a comparable number of studies.
+                for number in numbers:
+                    client.web("/instances", {}, Study(number).file())
 
         with tempfile.TemporaryDirectory(dir=self.scratch) as directory, contextlib.ExitStack() as cleanup:
             server, process = start_orthanc(cleanup, Path(directory))

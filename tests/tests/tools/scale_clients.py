@@ -154,8 +154,8 @@ class Client(contextlib.ExitStack):
     def wado(self, study):
         headers = {"Accept": 'multipart/related; type="application/dicom"; transfer-syntax=*'}
         seconds, body = self.web(f"/dicom-web/studies/{study.uid}", headers)
-        (file,) = split_multipart(body, len(body))
-        assert data_set_of(file) == study.data_set(), f"study {study.number} differs from the original"
+        expected = map(study.data_set, range(study.instance_count))
+        assert sorted(map(data_set_of, split_multipart(body, len(body)))) == sorted(expected), f"study {study.number} differs from the original"
         return seconds
 
     def find(self, level, keyword, expected, **keys):
@@ -224,6 +224,7 @@ RETRIEVALS = {
     "C-GET": Client.get,
     "C-MOVE": Client.move,
     "WADO-RS study": Client.wado,
+    "WADO-RS of a CT study": lambda client, study: client.wado(study.nearest_ct()),
     "WADO-RS metadata": lambda client, study: client.query(f"studies/{study.uid}/metadata", 1, study.instance_uid()),
 }
 UPDATES = {"HL7 update": Client.update}

@@ -72,6 +72,7 @@ class Results:
 
     def targets(self):
         yield target("Studies", self.state["studies"], "≥", 350_000, 1_000_000)
+        yield target("Instances", self.latest("Space", "instances"), "≥", 5_000_000)
         yield target("Share of the studies that are in packs", self.latest("Space", "packed_share"), "≥", 0.5)
         for name in STORES | RETRIEVALS | INDEXED_SEARCHES | UPDATES:
             yield target(f"{name}: CPU time relative to the smallest size", self.growth(name, "cpu_ms"), "≤", 2, 1.2)

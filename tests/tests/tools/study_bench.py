@@ -16,6 +16,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from injector.cluster import TOPOLOGIES
 from injector.system import run
 from real_images import insert_ct_pixels
 from study_clients import AE_TITLE, ASSOCIATIONS, DESTINATION_PORTS, Clients, Study
@@ -24,11 +25,11 @@ from study_peers import start_orthanc, start_replicated_orthanc, with_children
 from study_report import FAR_ROUND_TRIP_MS, LIMITED_MBIT_PER_S, NEAR_ROUND_TRIP_MS, OPERATIONS, TARGET_ROUND_TRIP_MS
 from study_report import Case, Results, format_tables, plot
 from study_trials import TRIALS, cpu_seconds, noise_image
-from testbed import MANUAL_PACKING, SITE_CACHE, SITES, Testbed, UniformNetwork, peer_config
+from testbed import MANUAL_PACKING, SITE_CACHE, Testbed, UniformNetwork, peer_config
 
 EXAMPLES = """examples:
   cargo xtask bench studies --baseline ../previous/target/benchmark
-  cargo xtask bench studies open ingest --rounds 5
+  cargo xtask bench studies wado store --topology two-sites-witness
   cargo xtask bench studies wado viewer move get store cache --latencies 0,5,20,50
 """
 RETRIEVALS = ["wado", "move", "get", "viewer"]
@@ -36,6 +37,8 @@ STORES = ["store", "parallel", "small", "radiograph"]
 PARTS = OPERATIONS | {"cache": "Adds a site cache to wado and viewer"}
 # Only this site has a site cache, so the same studies stay uncached in the other two.
 CACHE_SITE = "c"
+# These parts use the nodes of site c.
+THREE_SITE_PARTS = {"cache", "packed", "link", "leader-loss"}
 WARM_UP_SLICES = 16
 RADIOGRAPHS = 5
 ADAPTATION_TIMEOUT_S = 45
@@ -94,7 +97,7 @@ class Benchmark:
         for name, port in DESTINATION_PORTS.items():
             settings += peer_config(name, f'address = "{self.network.client_address}:{port}"')
         self.network.set_round_trip(TARGET_ROUND_TRIP_MS)
-        with Testbed(self.network, self.builds[build], self.options.out) as testbed:
+        with Testbed(self.network, self.builds[build], self.options.out, TOPOLOGIES[self.options.topology]) as testbed:
             testbed.start(settings, lambda site: SITE_CACHE if has_cache and site == CACHE_SITE else "")
             yield testbed
 
@@ -149,7 +152,7 @@ class Benchmark:
             for site in sites_by_role(testbed).values():
                 store(gateway(testbed, site), self.warm_up_study.paths)
             if self.is_reading:
-                for server in [server for server, _ in self.peers.values()] + [gateway(testbed, site) for site in SITES]:
+                for server in [server for server, _ in self.peers.values()] + [gateway(testbed, site) for site in testbed.topology.storage_sites]:
                     self.clients.wado(server, self.warm_up_study)
 
     def record(self, case, sample):
@@ -266,7 +269,8 @@ def parse_options():
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
-    add("parts", nargs="*", default=list(PARTS), help="what to measure (default: everything)")
+    add("parts", nargs="*", help="what to measure (default: everything that the topology supports)")
+    add("--topology", choices=["three-sites", "two-sites-witness"], default="three-sites", help="(default: %(default)s)")
     add("--latencies", type=latencies, default="2,20", help="round-trip times in ms (default: %(default)s)")
     add("--rounds", type=count, default=3, help="rounds at the default latencies (default: %(default)s)")
     add("--other-rounds", type=count, default=1, help="rounds at the other latencies (default: %(default)s)")
@@ -282,8 +286,10 @@ def parse_options():
     add("--machine", help=argparse.SUPPRESS)
     add("--commit", help=argparse.SUPPRESS)
     options = parser.parse_args()
-    if unknown := set(options.parts) - set(PARTS):
-        parser.error(f"unknown part {unknown.pop()}; choose from {', '.join(PARTS)}")
+    parts = [part for part in PARTS if options.topology == "three-sites" or part not in THREE_SITE_PARTS]
+    options.parts = options.parts or parts
+    if unknown := set(options.parts) - set(parts):
+        parser.error(f"no part {unknown.pop()} for {options.topology}; choose from {', '.join(parts)}")
     if "cache" in options.parts and not {"wado", "viewer"}.intersection(options.parts):
         parser.error("the part cache requires wado or viewer")
     return options

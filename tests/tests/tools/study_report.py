@@ -232,7 +232,7 @@ def format_tables(report):
     for row in report["targets"]:
         limits = [format_limit(row["required"]), format_limit(row["goal"])]
         targets.append([*row["labels"], format_number(row["value"]), *limits])
-    header = "Machine:  {machine}\nCommit:   {commit}\nBinaries: {binaries}\nSlices:   {slices}\n"
+    header = "Machine:  {machine}\nCommit:   {commit}\nBinaries: {binaries}\nTopology: {topology}\nSlices:   {slices}\n"
     return "\n".join([header.format(**report["options"]), format_table(results), format_table(means), format_table(targets)])
 
 

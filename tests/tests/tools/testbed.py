@@ -75,12 +75,12 @@ class UniformNetwork(Network):
 
 
 class Testbed(Cluster):
-    """A context manager for a cluster of three sites, in a new directory under `tmp_dir`."""
+    """A context manager for a cluster in a new directory under `tmp_dir`."""
 
-    def __init__(self, network, binaries, tmp_dir):
+    def __init__(self, network, binaries, tmp_dir, topology=TOPOLOGY):
         os.makedirs(tmp_dir, exist_ok=True)
         directory = Path(tempfile.mkdtemp(prefix="testbed-", dir=tmp_dir), "cluster")
-        super().__init__(Path(binaries).absolute(), directory.absolute(), network, TOPOLOGY)
+        super().__init__(Path(binaries).absolute(), directory.absolute(), network, topology)
 
     def __enter__(self):
         return self

@@ -69,11 +69,11 @@ def move_to_three_sites(testbed):
 
 
 def main(testbed):
-    testbed.topology = Topology("ab", witness_sites="c", has_gateways=False)
     testbed.start(peer_config("CT1"))
     for name in ["a2", "b2"]:
         add_gateway(testbed, testbed.hosts[name])
     wait_until("the gateways", testbed.is_up)
+    # A new node becomes a voter after some seconds. Until then, site a can have the majority.
     testbed.cli("health --wait --timeout 5m")
     studies = [send(testbed, "a")]
     lose_site(testbed, "a", "b", studies)
@@ -96,5 +96,5 @@ def main(testbed):
 
 
 if __name__ == "__main__":
-    with Testbed(UniformNetwork(), *sys.argv[1:]) as cluster:
+    with Testbed(UniformNetwork(), *sys.argv[1:], Topology("ab", witness_sites="c", has_gateways=False)) as cluster:
         main(cluster)
