@@ -362,8 +362,8 @@ fn reject_orphaned_stores(dir: &Path) -> Result<(), RequestError> {
     for store in ["log", "state"] {
         if dir.join(store).exists() {
             return Err(identity_error(format!(
-                "{} contains a {store} store but no {IDENTITY_FILE_NAME}; restore the file from a \
-                 backup, or empty the directory and join as a new node",
+                "{} contains a {store} store but no {IDENTITY_FILE_NAME}; to rejoin with the \
+                 volumes, move the directory's contents away and run with --reset-replica",
                 dir.display()
             )));
         }

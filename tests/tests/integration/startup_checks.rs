@@ -248,7 +248,7 @@ fn foreign_disk_is_rejected_without_modification() -> anyhow::Result<()> {
         )?;
         ensure_contains(
             &startup_error(cluster)?,
-            &["identity.toml", "restore the file from a backup"],
+            &["identity.toml", "--reset-replica"],
         )?;
         fs::rename(
             node_dirs[0].join("identity.aside"),
