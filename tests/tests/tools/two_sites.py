@@ -4,7 +4,6 @@ usage: two_sites.py BIN_DIR TMP_DIR
 """
 
 import itertools
-import shlex
 import subprocess
 import sys
 import threading
@@ -61,7 +60,7 @@ def move_to_three_sites(testbed):
         testbed.join(name, "c", "node")
     wait_until("the new nodes", testbed.is_up)
     [line] = [line for line in RUNBOOK.read_text().splitlines() if "pacsvault storage profile set" in line]
-    testbed.cli(shlex.join(shlex.split(line)[1:]))
+    testbed.cli(line.strip().removeprefix("pacsvault "))
     testbed.cli("node remove c1 --yes")
     testbed.hosts.pop("c1").stop()
     testbed.cli("cluster plan")
