@@ -195,7 +195,7 @@ pub enum Command {
         #[arg(value_name = "CODE|UID|@BUCKET|KEY")]
         subject: Option<String>,
     },
-    /// Run a three-site cluster on this machine, for evaluation
+    /// Run a multi-site cluster on this machine, for evaluation
     #[command(after_help = dev::AFTER_HELP)]
     Dev(dev::Dev),
     /// Run benchmarks, and generate man pages and shell completion

@@ -17,7 +17,6 @@ While it runs, other pacsvault commands use it unless you have configured anothe
 Examples:
   pacsvault dev                       Start a cluster whose data is deleted when it stops
   pacsvault dev --empty               Start without the synthetic hospital
-  pacsvault dev --topology two-sites-witness
   pacsvault dev --data-dir ./cluster  Keep the data, or restart the cluster in that directory
   pacsvault dev --base-port 21000     Use ports 21000 to 21016
   pacsvault dev --bind 0.0.0.0        Accept DICOM, DICOMweb and S3 from other machines

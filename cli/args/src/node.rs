@@ -109,7 +109,7 @@ pub enum Volume {
     /// volumes. Repair can still read from the disk, so leave it in place until `pacsvault storage repair
     /// status` shows no pending work.
     #[command(after_help = examples(&[
-        ("Print the full volume IDs", "pacsvault status --json | jq -r '.nodes[].volumes[].id'"),
+        ("Print the full volume IDs", "pacsvault status --json | jq -r '.health.volumes[] | [.id, .node] | @tsv'"),
         ("Fence a volume", "pacsvault node volume fence 13fd2e242d1787ba5a623992e1784da1 --yes"),
     ]))]
     Fence {

@@ -114,11 +114,8 @@ impl DataDirectory {
                 .or(existing.map(|shape| shape.base_port))
                 .unwrap_or(DEFAULT_BASE_PORT),
         };
-        if let Some(existing) = existing.filter(|existing| *existing != shape) {
-            return Err(Error::ShapeChanged {
-                path,
-                shape: json!(existing),
-            });
+        if existing.is_some_and(|existing| existing != shape) {
+            return Err(Error::ShapeChanged(path));
         }
         Ok(Self {
             path,

@@ -54,13 +54,8 @@ pub enum Error {
     #[error("cannot use {}: it is not empty and is not a development cluster", path_text(.0))]
     DirectoryNotEmpty(PathBuf),
     /// An existing cluster was started with another topology or base port.
-    #[error("the cluster in {} was created with {shape}", path_text(path))]
-    ShapeChanged {
-        /// The data directory.
-        path: PathBuf,
-        /// The topology and the base port of the existing cluster.
-        shape: serde_json::Value,
-    },
+    #[error("the cluster in {} was created with another topology or base port", path_text(.0))]
+    ShapeChanged(PathBuf),
     /// Another process listens on one of the ports.
     #[error(
         "cannot start the development cluster: {address} is already in use, and the cluster needs \

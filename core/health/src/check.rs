@@ -91,8 +91,7 @@ checks! {
         description: "Fails if a node does not respond, or the leader does not receive its \
             heartbeats.",
         ok_summary: "All nodes are up.",
-        impact: "The shards of the node are unavailable, so the cluster tolerates fewer \
-            failures.",
+        impact: "The cluster tolerates fewer failures.",
         next_step: "Check that the named node is running and reachable. Do not stop another \
             node in the meantime.",
         runbook: "docs/runbooks/node-down.md",

@@ -166,6 +166,9 @@ fn apply_failures(scenario: &FailureScenario, layout: &Layout) -> (Layout, Vec<N
         if scenario.nodes.contains(&node.id) || scenario.sites.contains(&node.site) {
             node.state = NodeState::Lost;
             nodes_lost.push(node.id);
+        } else if node.state == NodeState::Suspect {
+            // Repair waits for such a node, but an operator must not count on it.
+            node.state = NodeState::Down;
         }
     }
     for volume in &scenario.volumes {

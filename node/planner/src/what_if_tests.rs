@@ -393,3 +393,21 @@ proptest! {
         prop_assert_eq!(repeated.below_target, prediction.below_target);
     }
 }
+
+#[test]
+fn suspect_nodes_do_not_keep_data_readable() {
+    let mut layout = with_profile(cluster(&[2, 2, 2], 1), "4+2", "1 site");
+    for node in layout
+        .nodes
+        .values_mut()
+        .filter(|node| node.site == site(0))
+    {
+        node.state = NodeState::Suspect;
+    }
+    let groups = [group(&[0, 1, 2, 3, 4, 5], "4+2", 10)];
+    let scenario = FailureScenario {
+        nodes: vec![NodeId(5)],
+        ..FailureScenario::default()
+    };
+    assert!(!predict(&scenario, &layout, &groups, &[]).all_readable);
+}

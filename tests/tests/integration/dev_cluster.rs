@@ -151,7 +151,7 @@ fn stored_study_survives_site_outage_and_restart() -> Result<()> {
     installation.expect_failure(&["ls"], &["PV-INVALID-CONFIG"])?;
     installation.expect_failure(
         &["dev", "--data-dir", &data_dir, "--topology", "three-sites"],
-        &["was created with", "two-sites-witness"],
+        &["another topology"],
     )?;
 
     let cluster = installation.start(&["--data-dir", &data_dir])?;

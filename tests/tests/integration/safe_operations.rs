@@ -113,6 +113,10 @@ fn three_single_node_sites_can_be_maintained_safely() -> anyhow::Result<()> {
     cluster.run(|cluster| {
         let cheap = "cluster create --sites 1,1,1 --profile-spec cheap=2+1:1_site";
         ensure_rejected(cluster, cheap, &["PV-WRITE-OUTAGE", "2+2"])?;
+        for sites in ["1,1 --witness", "2,1 --witness", "2,2"] {
+            let create = format!("cluster create --sites {sites}");
+            ensure_rejected(cluster, &create, &["PV-WRITE-OUTAGE", "two sites"])?;
+        }
         cluster.wait_until_ready(WAIT_TIMEOUT)?;
         cluster.processes.configure(FAST_HEALING_CONFIG)?;
         store(cluster, 0)?;

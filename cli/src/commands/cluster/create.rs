@@ -196,6 +196,7 @@ fn validate_profiles(args: &CreateCluster) -> Result<Vec<Profile>, Failure> {
         })?;
         if !args.allow_write_outage {
             write_outage::check_profile(profile, &topology)?;
+            write_outage::check_sites(profile, &topology)?;
         }
     }
     Ok(profiles)

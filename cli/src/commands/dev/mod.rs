@@ -333,7 +333,7 @@ impl From<Error> for Failure {
             Error::DirectoryNotEmpty(_) => {
                 unavailable.with_hint("specify a new or empty directory with --data-dir")
             }
-            Error::ShapeChanged { .. } => Self::usage(message).with_hint(
+            Error::ShapeChanged(_) => Self::usage(message).with_hint(
                 "omit --topology and --base-port, or create a cluster in another directory",
             ),
             Error::PortInUse { origin, .. } | Error::Listen { origin, .. } => {
