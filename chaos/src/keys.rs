@@ -6,7 +6,9 @@ use pacsvault_governance::TrustProvider;
 use pacsvault_keys::{Keyring, Keys, RootKey};
 use pacsvault_model::{
     ids::{ClusterId, Digest},
+    origin::Principal,
     policy::Person,
+    shard::ShardId,
     wire::v1::Oidc,
 };
 use pacsvault_ports::{
@@ -59,5 +61,13 @@ impl TrustProvider for StubTrust {
 
     fn sign(&self, size: u64, root: Digest) -> String {
         format!("{size} {root}")
+    }
+
+    /// A permit is the name of its issuer, which is the gateway `sim` or a node.
+    fn verify_relay_permit(&self, permit: &[u8], _: ShardId) -> Option<Principal> {
+        match str::from_utf8(permit).ok()? {
+            "sim" => Some(Principal::Gateway("sim".to_owned())),
+            name => name.parse().ok().map(Principal::Node),
+        }
     }
 }

@@ -6,7 +6,9 @@ use pacsvault_governance::{Governance, GovernanceParts, Guard, TrustProvider};
 use pacsvault_keys::Keys;
 use pacsvault_model::{
     ids::Digest,
+    origin::Principal,
     policy::{Person, Policy},
+    shard::ShardId,
     wire::v1::{Oidc, WeakSetting},
 };
 use pacsvault_ports::{
@@ -43,6 +45,13 @@ impl TrustProvider for NodeTrustProvider {
 
     fn sign(&self, size: u64, root: Digest) -> String {
         Checkpoint::sign(&self.signer.signer(), size, root, wall_now())
+    }
+
+    fn verify_relay_permit(&self, permit: &[u8], shard: ShardId) -> Option<Principal> {
+        self.signer
+            .signer()
+            .verify_relay_permit(permit, shard, wall_now())?
+            .principal()
     }
 }
 

@@ -20,6 +20,7 @@ use pacsvault_model::{
     catalog::{Command, CommittedVersion, command::GovernanceCommand, open_pack::OpenPackCommand},
     ids::{LogIndex, ObjectScope, VersionNumber},
     pack::is_member,
+    shard::ShardId,
 };
 use pacsvault_ports::{
     BoxFuture,
@@ -123,6 +124,10 @@ impl ReceiptSigner for StubSigner {
 
     fn sign(&self, payload: &[u8]) -> Result<Vec<u8>, String> {
         Ok(payload.to_vec())
+    }
+
+    fn sign_relay_permit(&self, _: ShardId) -> Vec<u8> {
+        self.name().into()
     }
 }
 

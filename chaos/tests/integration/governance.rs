@@ -214,30 +214,37 @@ fn witness_has_no_access_to_shards_or_client_commands() {
         let stolen: Arc<dyn Peer> =
             cluster
                 .net
-                .peer(host, ProcessId::HARNESS, Principal::Node(name));
+                .peer(host, ProcessId::HARNESS, Principal::Node(name.clone()));
         let study: ObjectScope = "main/1.2".parse().expect("the scope is valid");
         let propose = |command: GovernanceCommand| {
             let origin = Origin::new(Principal::Operator("operator".into()), RequestId::new(1));
             Request::Propose(Proposal::new(origin, [command.into()]))
         };
         let restore = propose(GovernanceCommand::Restore(study.clone()));
-        let read = Request::GetShard(GetShard {
-            volume: VolumeId([1; 16]),
-            id: ShardId {
-                write_id: WriteId([1; 16]),
-                stripe: StripeIndex(0),
-                shard: ShardIndex(0),
-            },
-            offset_bytes: 0,
-            len_bytes: 1,
-            background: false,
-            relay: false,
-        });
+        let read = |permit: &str| {
+            Request::GetShard(GetShard {
+                volume: VolumeId([1; 16]),
+                id: ShardId {
+                    write_id: WriteId([1; 16]),
+                    stripe: StripeIndex(0),
+                    shard: ShardIndex(0),
+                },
+                offset_bytes: 0,
+                len_bytes: 1,
+                background: false,
+                relay: false,
+                permit: permit.to_owned().into(),
+            })
+        };
         let error_of = |peer: Arc<dyn Peer>, machine, request| {
             let call = peer.call(&cluster.target(machine), request, Duration::from_secs(5));
             async { call.await.err().map(|error| error.code) }
         };
-        for request in [read, restore.clone()] {
+        assert_eq!(
+            error_of(stolen.clone(), leader, read("sim")).await,
+            Some(ErrorCode::UnknownVolume)
+        );
+        for request in [read(""), read(name.as_str()), restore.clone()] {
             assert_eq!(
                 error_of(stolen.clone(), leader, request).await,
                 Some(ErrorCode::PermissionDenied)

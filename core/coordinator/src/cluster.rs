@@ -43,6 +43,7 @@ use crate::{
     memory::{MemoryBudget, ReadReservation},
     operations::OperationTracker,
     options::Options,
+    signer::ReceiptSigner,
     site_cache::SiteCacheClient,
 };
 
@@ -77,11 +78,17 @@ pub struct Cluster {
     pub site_cache: Option<Arc<SiteCacheClient>>,
     pub operations: Arc<OperationTracker>,
     pub catalog: Arc<CatalogClient>,
+    pub signer: Arc<dyn ReceiptSigner>,
     state: Arc<Mutex<ClusterState>>,
 }
 
 impl Cluster {
-    pub fn new(options: Options, env: SharedEnv, peer: Arc<dyn Peer>) -> Self {
+    pub fn new(
+        options: Options,
+        env: SharedEnv,
+        peer: Arc<dyn Peer>,
+        signer: Arc<dyn ReceiptSigner>,
+    ) -> Self {
         let mut memory = MemoryBudget::new(options.stripe_memory_bytes, options.memory_timeout);
         let state = Arc::new(Mutex::default());
         let catalog = Arc::new(CatalogClient::new(
@@ -102,6 +109,7 @@ impl Cluster {
             ungated_peer: peer,
             memory,
             catalog,
+            signer,
             state,
         }
     }

@@ -29,15 +29,6 @@ use crate::{
 /// heartbeat intervals.
 const CLOCK_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Signs receipts with the coordinator's certificate key.
-pub trait ReceiptSigner: Send + Sync {
-    /// Returns the subject of the certificate, which is included in the receipt before signing.
-    fn name(&self) -> String;
-    /// Signs an encoded receipt and returns the signed receipt file. An error means that the key is
-    /// unusable.
-    fn sign(&self, payload: &[u8]) -> Result<Vec<u8>, String>;
-}
-
 /// An acknowledged write.
 #[derive(Debug, Clone)]
 pub struct CompletedWrite {
@@ -56,7 +47,6 @@ pub struct CompletedWrite {
 #[derive(Clone)]
 pub(crate) struct Committer {
     pub(crate) cluster: Arc<Cluster>,
-    signer: Arc<dyn ReceiptSigner>,
     principal: Principal,
     on_behalf_of: String,
     /// See [`Proposal::open_pack`].
@@ -64,11 +54,10 @@ pub(crate) struct Committer {
 }
 
 impl Committer {
-    pub(crate) fn new(cluster: Arc<Cluster>, signer: Arc<dyn ReceiptSigner>) -> Self {
+    pub(crate) fn new(cluster: Arc<Cluster>) -> Self {
         let principal = cluster.options.principal.clone();
         Self {
             cluster,
-            signer,
             principal,
             on_behalf_of: String::new(),
             open_pack: None,
@@ -94,7 +83,7 @@ impl Committer {
 
     /// Returns the subject of the certificate that signs receipts.
     pub(crate) fn signer_name(&self) -> String {
-        self.signer.name()
+        self.cluster.signer.name()
     }
 
     /// Proposes commands. A rejection is reported as an unknown outcome if an earlier attempt may
@@ -373,16 +362,20 @@ impl Committer {
         // at the time of a recent write. Only a receipt for an older write needs its own signing
         // time.
         const DAY_MILLIS: u64 = 86_400_000;
-        receipt.coordinator = self.signer.name();
+        receipt.coordinator = self.cluster.signer.name();
         receipt.signing_time = Some(self.cluster.env.wall())
             .filter(|now| now.0.saturating_sub(receipt.time.0) > DAY_MILLIS);
-        let signed = self.signer.sign(&receipt.encode()).map_err(|reason| {
-            RequestError::new(
-                Class::Bug,
-                ErrorCode::Internal,
-                format!("cannot sign the receipt: {reason}"),
-            )
-        })?;
+        let signed = self
+            .cluster
+            .signer
+            .sign(&receipt.encode())
+            .map_err(|reason| {
+                RequestError::new(
+                    Class::Bug,
+                    ErrorCode::Internal,
+                    format!("cannot sign the receipt: {reason}"),
+                )
+            })?;
         Ok((receipt, signed))
     }
 }

@@ -27,7 +27,7 @@ use pacsvault_ports::{
 use crate::{
     catalog_client::CatalogResponse,
     cluster::Cluster,
-    commit::{Committer, CompletedWrite, ReceiptSigner},
+    commit::{Committer, CompletedWrite},
     decrypt::Encrypted,
     evidence::{self, CheckedVersion},
     get::Download,
@@ -40,6 +40,7 @@ use crate::{
     reencode::Reencoder,
     request::{GetQuery, PutHeader},
     rewrap, shards,
+    signer::ReceiptSigner,
     stripe::insufficient_redundancy,
     verify::{self, PackFindings, ShardCheck},
 };
@@ -61,8 +62,8 @@ impl Coordinator {
         peer: Arc<dyn Peer>,
         signer: Arc<dyn ReceiptSigner>,
     ) -> Self {
-        let cluster = Arc::new(Cluster::new(options, env, peer));
-        Self::with_committer(Committer::new(cluster, signer), PackWriters::default())
+        let cluster = Arc::new(Cluster::new(options, env, peer, signer));
+        Self::with_committer(Committer::new(cluster), PackWriters::default())
     }
 
     fn with_committer(committer: Committer, packs: PackWriters) -> Self {

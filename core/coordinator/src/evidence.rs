@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures::future::join_all;
 use pacsvault_model::{
     catalog::{CommittedVersion, Section},
@@ -60,6 +61,7 @@ pub(crate) async fn check_stored(
                 len_bytes: columns.end - columns.start,
                 background: false,
                 relay: false,
+                permit: Bytes::new(),
             };
             check_shard(cluster, &layout, range)
         });

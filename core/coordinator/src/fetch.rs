@@ -648,7 +648,12 @@ impl ShardRequests<'_> {
         }
         let own_site = self.cluster.options.site.as_ref();
         let relays = Vec::from_iter(self.responsive_nodes().filter(|node| {
-            node.state == NodeState::Up && node.site != owner.site && Some(&node.site) != own_site
+            // The link of a witness is not sized for repair.
+            let is_suitable = node.roles.stores_shards() || !self.cluster.options.background;
+            is_suitable
+                && node.state == NodeState::Up
+                && node.site != owner.site
+                && Some(&node.site) != own_site
         }));
         let position = usize::from(shard.0).checked_rem(relays.len())?;
         Some(relays[position].id)
@@ -872,6 +877,8 @@ impl ShardRead {
             );
             RequestError::new(Class::NotFound, ErrorCode::UnknownVolume, message)
         })?;
+        let needs_permit = self.is_relayed() && !node.roles.stores_shards();
+        let permit = needs_permit.then(|| cluster.signer.sign_relay_permit(self.id));
         let get = GetShard {
             volume: self.volume,
             id: self.id,
@@ -879,6 +886,7 @@ impl ShardRead {
             len_bytes: self.columns.end - self.columns.start,
             background: cluster.options.background,
             relay: self.is_relayed(),
+            permit: permit.unwrap_or_default().into(),
         };
         let len_bytes = get.len_bytes;
         let target = rpc_target(node);

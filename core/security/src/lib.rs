@@ -39,6 +39,7 @@ pub mod http_request;
 pub mod identity;
 pub mod oidc;
 pub mod pki;
+mod relay_permit;
 pub mod report_signature;
 pub mod signature;
 pub mod tls;

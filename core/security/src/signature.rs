@@ -22,6 +22,8 @@
 //! The signer's name must match the coordinator in the receipt, and its certificate must have been
 //! valid at the time in the receipt.
 
+use std::sync::Arc;
+
 use aws_lc_rs::{
     rand::SystemRandom,
     signature::{ECDSA_P256_SHA256_ASN1, EcdsaKeyPair, UnparsedPublicKey},
@@ -45,6 +47,7 @@ pub struct Signer {
     key: EcdsaKeyPair,
     identity: Identity,
     pub(crate) chain: Vec<CertificateDer<'static>>,
+    pub(crate) trust: Arc<TrustStore>,
 }
 
 impl Signer {
@@ -66,6 +69,7 @@ impl Signer {
             key: credentials.key_pair()?,
             identity,
             chain: credentials.chain().to_vec(),
+            trust: credentials.trust().clone(),
         })
     }
 

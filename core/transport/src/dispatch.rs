@@ -577,6 +577,7 @@ mod tests {
                 len_bytes,
                 background: false,
                 relay: false,
+                permit: Bytes::new(),
             })
         };
         assert_eq!(

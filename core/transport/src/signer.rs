@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use pacsvault_coordinator::ReceiptSigner;
+use pacsvault_model::shard::ShardId;
 use pacsvault_security::{Credentials, Error, Signer};
 use parking_lot::RwLock;
 
@@ -43,5 +44,9 @@ impl ReceiptSigner for CertificateSigner {
 
     fn sign(&self, payload: &[u8]) -> Result<Vec<u8>, String> {
         Ok(self.signer().sign_receipt(payload.to_vec()).encode())
+    }
+
+    fn sign_relay_permit(&self, shard: ShardId) -> Vec<u8> {
+        self.signer().sign_relay_permit(shard)
     }
 }

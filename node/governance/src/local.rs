@@ -16,6 +16,7 @@ use pacsvault_model::{
     layout::Layout,
     origin::{Origin, Principal},
     policy::{Person, Policy},
+    shard::ShardId,
     wire::{Proposal, v1},
 };
 use pacsvault_ports::{
@@ -55,6 +56,8 @@ pub trait TrustProvider: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<Person, RequestError>>;
     /// Returns a signed checkpoint for an audit log with `size` records and the Merkle root `root`.
     fn sign(&self, size: u64, root: Digest) -> String;
+    /// Returns the issuer of `permit`, if it is a valid permit to relay a read of `shard`.
+    fn verify_relay_permit(&self, permit: &[u8], shard: ShardId) -> Option<Principal>;
 }
 
 /// The dependencies of [`Governance`](crate::Governance).

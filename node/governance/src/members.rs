@@ -24,7 +24,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     auth_failures::Reason,
-    peer::{Class, ErrorCode, Method, Reply, Request, RequestError, Service},
+    peer::{Class, ErrorCode, GetShard, Method, Reply, Request, RequestError, Service},
 };
 
 use crate::{
@@ -73,6 +73,7 @@ pub async fn serve(
     match &mut request {
         // This replica may not know of a revocation yet. The catalog checks the key again.
         Request::Join(join) => join.key = key,
+        Request::GetShard(get) if !get.permit.is_empty() && has_relay_permit(node, get) => {}
         Request::GetShard(_) | Request::PutShard(_) if node.is_witness(&sender) => {
             return Err(denied(format!(
                 "node {sender} is a witness, which cannot access shards"
@@ -82,6 +83,14 @@ pub async fn serve(
         _ => {}
     }
     Ok(guard.handle(caller, request).await?)
+}
+
+/// Returns whether a gateway or a storage node has asked for the shard. The relay has authorized it.
+fn has_relay_permit(node: &LocalNode, get: &GetShard) -> bool {
+    match node.parts.trust.verify_relay_permit(&get.permit, get.id) {
+        Some(Principal::Node(issuer)) => !node.is_witness(&issuer),
+        issuer => issuer.is_some(),
+    }
 }
 
 /// Returns whether the local replica knows that `key` is revoked. If the catalog cannot be read,

@@ -10,6 +10,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use futures::{
     channel::oneshot,
     future::{join_all, try_join_all},
@@ -258,6 +259,7 @@ impl Attempt<'_> {
                 len_bytes: 1,
                 background: false,
                 relay: false,
+                permit: Bytes::new(),
             };
             match self.peer.invoke(&target, request, self.deadline).await {
                 Ok(data) => return Ok(data.header),

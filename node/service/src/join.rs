@@ -77,6 +77,7 @@ async fn read_source(
         len_bytes: STRIPE_BYTES_MAX,
         background: true,
         relay: false,
+        permit: Bytes::new(),
     };
     let shard = if is_local {
         node.shards.get_shard(get).await?

@@ -16,6 +16,18 @@ fn loss_of_leader_site_or_link_is_tolerated() -> anyhow::Result<()> {
 }
 
 #[test]
+#[ignore = "known defect: a resend fails if only the other site has the instance"]
+fn cut_link_between_two_sites_is_tolerated() -> anyhow::Result<()> {
+    // With this seed, the link is not that of the witness.
+    ensure_passes(&[
+        "cut-link",
+        "--topology=two-sites-witness",
+        "--fault-seconds=40",
+        "--seed=1",
+    ])
+}
+
+#[test]
 fn disabled_fsync_is_detected() -> anyhow::Result<()> {
     run_injector(&["blackout", "--disable-fsync"], |status, out| {
         ensure!(!status.success(), "the run passed without fsync");

@@ -151,6 +151,7 @@ fn get_first_shard(commit: &CommitRecord) -> GetShard {
         len_bytes: 1 << 20,
         background: false,
         relay: false,
+        permit: Bytes::new(),
     }
 }
 

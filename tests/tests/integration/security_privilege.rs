@@ -317,6 +317,7 @@ fn ensure_revoked(cluster: &TestCluster, attacker: &Attacker) -> anyhow::Result<
         len_bytes: 1,
         background: false,
         relay: false,
+        permit: Bytes::new(),
     };
     for request in [
         Request::Status,

@@ -46,6 +46,8 @@ pub struct GetShard {
     /// Whether the receiving node must read the shard from the node of `volume`, which the caller
     /// cannot reach.
     pub relay: bool,
+    /// The reader's signature of `id`, without which a witness cannot relay the read.
+    pub permit: Bytes,
 }
 
 /// Several small reads in one call.

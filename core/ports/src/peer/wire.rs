@@ -111,6 +111,7 @@ impl From<&GetShard> for v1::GetShardRequest {
             len_bytes: get.len_bytes,
             background: get.background,
             relay: get.relay,
+            permit: get.permit.clone(),
         }
     }
 }
@@ -125,6 +126,7 @@ impl TryFrom<v1::GetShardRequest> for GetShard {
             len_bytes: message.len_bytes,
             background: message.background,
             relay: message.relay,
+            permit: message.permit,
         })
     }
 }

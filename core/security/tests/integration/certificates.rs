@@ -3,7 +3,10 @@
 
 use std::{fs, os::unix::fs::PermissionsExt, sync::Arc};
 
-use pacsvault_model::ids::WallMillis;
+use pacsvault_model::{
+    ids::{ShardIndex, StripeIndex, WallMillis, WriteId},
+    shard::ShardId,
+};
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_security::{
     Authority, Credentials, Error, Identity, Role, SignedReceipt, Signer,
@@ -902,4 +905,23 @@ fn receipt_format_1_is_stable() {
     let bytes = [0x08, 1, 0x12, 1, b'p', 0x1a, 1, b's', 0x22, 1, b'c'];
     assert_eq!(golden.encode(), bytes);
     assert_eq!(SignedReceipt::decode(&bytes).unwrap(), golden);
+}
+
+#[test]
+fn relay_permit_is_valid_only_for_its_shard_and_cluster() {
+    let [authority, other_authority] = [(); 2].map(|()| Authority::generate(now()).unwrap());
+    let signer = |authority, role| Signer::new(&credentials(authority, role, "one")).unwrap();
+    let shard = |index| ShardId {
+        write_id: WriteId([1; 16]),
+        stripe: StripeIndex(0),
+        shard: ShardIndex(index),
+    };
+    let gateway = signer(&authority, Role::Gateway);
+    let node = signer(&authority, Role::Node);
+    let permit = gateway.sign_relay_permit(shard(0));
+    let issuer = |permit: &[u8], index| node.verify_relay_permit(permit, shard(index), now());
+    assert_eq!(issuer(&permit, 0).as_ref(), Some(gateway.identity()));
+    assert_eq!(issuer(&permit, 1), None);
+    let foreign = signer(&other_authority, Role::Gateway).sign_relay_permit(shard(0));
+    assert_eq!(issuer(&foreign, 0), None);
 }

@@ -108,6 +108,7 @@ async fn shards_of_any_size_travel_unchanged() {
             len_bytes: len as u64,
             background: false,
             relay: false,
+            permit: Bytes::new(),
         };
         let Reply::GetShard(shard) = fixture
             .call(Request::GetShard(get))
@@ -137,6 +138,7 @@ async fn batched_reads_have_their_own_results() {
         len_bytes,
         background: false,
         relay: false,
+        permit: Bytes::new(),
     };
     let read = async |len_bytes| match fixture.call(Request::GetShard(get(len_bytes))).await? {
         Reply::GetShard(shard) => Ok::<_, RequestError>(shard.data.len() as u64),

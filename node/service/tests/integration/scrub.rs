@@ -597,6 +597,7 @@ async fn corrupt_shard_is_detected_by_reads_and_verification() {
         len_bytes: SHARD_BYTES as u64,
         background: false,
         relay: false,
+        permit: Bytes::new(),
     };
     let gateway = Principal::Gateway("gateway-1".to_owned());
     let error = Dispatcher(fixture.node.clone())

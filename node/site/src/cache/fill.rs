@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use futures::{StreamExt, stream::FuturesUnordered};
 use metrics::counter;
 use pacsvault_model::{
@@ -139,6 +140,7 @@ impl Fill<'_> {
                 // A fill serves clients, so it must not spend the egress budget of repair.
                 background: !layout.is_object_store(volume),
                 relay: false,
+                permit: Bytes::new(),
             };
             let Ok(shard) = host.peer.invoke(&target, get, SHARD_DEADLINE).await else {
                 self.failed_volumes.lock().insert(volume);
