@@ -15,8 +15,8 @@ use pacsvault_model::{
     catalog::{CommittedVersion, Rejection},
     codec::Coder,
     ids::{
-        LayoutVersion, LogIndex, NodeId, ObjectKey, SiteName, VersionNumber, VolumeId, WallMillis,
-        WriteId,
+        LayoutVersion, LogIndex, NodeId, ObjectKey, ShardIndex, SiteName, VersionNumber, VolumeId,
+        WallMillis, WriteId,
     },
     layout::{
         Layout, Node, NodeState, Profile,
@@ -112,6 +112,33 @@ impl Cluster {
             signer,
             state,
         }
+    }
+
+    /// Returns a node in a third site through which `shard` on `volume` may be reachable.
+    pub fn choose_relay<'a>(
+        &'a self,
+        layout: &'a Layout,
+        shard: ShardIndex,
+        volume: VolumeId,
+    ) -> Option<&'a Node> {
+        let owner = layout.node_of(volume)?;
+        let own_site = self.options.site.as_ref();
+        let relays = Vec::from_iter(self.responsive_nodes(layout).filter(|node| {
+            // The link of a witness is not sized for repair.
+            let is_suitable = node.roles.stores_shards() || !self.options.background;
+            is_suitable
+                && node.state == NodeState::Up
+                && node.site != owner.site
+                && Some(&node.site) != own_site
+        }));
+        let position = usize::from(shard.0).checked_rem(relays.len())?;
+        Some(relays[position])
+    }
+
+    pub fn responsive_nodes<'a>(&'a self, layout: &'a Layout) -> impl Iterator<Item = &'a Node> {
+        layout.nodes.values().filter(|node| {
+            matches!(node.state, NodeState::Up | NodeState::Suspect) && !self.links.is_down(node.id)
+        })
     }
 
     /// Reserves memory to read `bytes`. To avoid deadlock, the caller must not have another read

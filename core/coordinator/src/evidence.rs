@@ -31,6 +31,7 @@ pub struct CheckedVersion {
     pub is_complete: bool,
 }
 
+#[derive(PartialEq)]
 enum Finding {
     Confirmed,
     Unreachable,
@@ -44,28 +45,48 @@ pub(crate) async fn check_stored(
     let layout = cluster.recent_layout().await?;
     let mut is_contradicted = false;
     let mut is_complete = true;
+    let mut may_relay = true;
+    let code = version.commit.code;
     for Section { stripe, stored, .. } in version.commit.extent_sections() {
-        let columns = interleave::columns(version.commit.code, &stored);
+        let columns = interleave::columns(code, &stored);
         let write_id = version.commit.write_id;
         let record = &mut version.commit.stripes[stripe.0 as usize];
         let shards = persisted_shards(&record.placement, record.persisted);
-        let checks = shards.iter().map(|placed| {
-            let range = GetShard {
-                volume: placed.volume,
-                id: ShardId {
-                    write_id,
-                    stripe,
-                    shard: placed.shard,
-                },
-                offset_bytes: columns.start,
-                len_bytes: columns.end - columns.start,
-                background: false,
-                relay: false,
-                permit: Bytes::new(),
-            };
-            check_shard(cluster, &layout, range)
-        });
-        let findings = join_all(checks).await;
+        let check_all = |relay| {
+            join_all(shards.iter().map(|placed| {
+                let range = GetShard {
+                    volume: placed.volume,
+                    id: ShardId {
+                        write_id,
+                        stripe,
+                        shard: placed.shard,
+                    },
+                    offset_bytes: columns.start,
+                    len_bytes: columns.end - columns.start,
+                    background: false,
+                    relay,
+                    permit: Bytes::new(),
+                };
+                check_shard(cluster, &layout, range)
+            }))
+        };
+        let is_readable = |findings: &[Finding]| {
+            findings
+                .iter()
+                .filter(|finding| **finding == Finding::Confirmed)
+                .count()
+                >= code.data()
+        };
+        let mut findings = check_all(false).await;
+        // The shards may be behind a cut link. If they are not, each attempt costs a timeout.
+        if may_relay && !is_readable(&findings) {
+            for (finding, relayed) in findings.iter_mut().zip(check_all(true).await) {
+                if *finding == Finding::Unreachable {
+                    *finding = relayed;
+                }
+            }
+            may_relay = is_readable(&findings);
+        }
         for (placed, finding) in shards.iter().zip(findings) {
             is_contradicted |= matches!(finding, Finding::Contradicted);
             if !matches!(finding, Finding::Confirmed) {
@@ -83,10 +104,16 @@ pub(crate) async fn check_stored(
 
 async fn check_shard(cluster: &Cluster, layout: &Layout, range: GetShard) -> Finding {
     let volume = range.volume;
-    // An unresponsive node would cost a timeout for every stripe.
-    let node = layout
-        .node_of(volume)
-        .filter(|node| layout.is_available(volume) && !cluster.links.is_down(node.id));
+    let is_relayed = range.relay;
+    let node = if is_relayed {
+        cluster.choose_relay(layout, range.id.shard, volume)
+    } else {
+        // An unresponsive node would cost a timeout for every stripe.
+        layout
+            .node_of(volume)
+            .filter(|node| !cluster.links.is_down(node.id))
+    };
+    let node = node.filter(|_| layout.is_available(volume));
     let Some(target) = node.map(rpc_target) else {
         return Finding::Unreachable;
     };
@@ -98,7 +125,9 @@ async fn check_shard(cluster: &Cluster, layout: &Layout, range: GetShard) -> Fin
     else {
         return Finding::Confirmed;
     };
-    cluster.record_shard_failure(layout, volume, &error);
+    if !is_relayed {
+        cluster.record_shard_failure(layout, volume, &error);
+    }
     // An I/O error says nothing about the shard, and may end like any other outage.
     if matches!(
         error.code,

@@ -31,7 +31,7 @@ use pacsvault_model::{
     codec::Coder,
     ids::{Digest, NodeId, ShardIndex, StripeIndex, VolumeId},
     interleave,
-    layout::{Layout, Node, NodeState, profile::Code},
+    layout::{Layout, Node, profile::Code},
     limits::CHUNK_BYTES,
     merkle,
     shard::{ANY_VOLUME, ShardHeader, ShardId},
@@ -641,29 +641,11 @@ impl ShardRequests<'_> {
 
     /// Returns a node in a third site, unless the candidate has already been relayed.
     fn choose_relay(&self, candidate: Candidate) -> Option<NodeId> {
-        let (shard, volume) = candidate;
-        let owner = self.layout.node_of(volume)?;
         if self.relays.contains_key(&candidate) {
             return None;
         }
-        let own_site = self.cluster.options.site.as_ref();
-        let relays = Vec::from_iter(self.responsive_nodes().filter(|node| {
-            // The link of a witness is not sized for repair.
-            let is_suitable = node.roles.stores_shards() || !self.cluster.options.background;
-            is_suitable
-                && node.state == NodeState::Up
-                && node.site != owner.site
-                && Some(&node.site) != own_site
-        }));
-        let position = usize::from(shard.0).checked_rem(relays.len())?;
-        Some(relays[position].id)
-    }
-
-    fn responsive_nodes(&self) -> impl Iterator<Item = &Node> {
-        self.layout.nodes.values().filter(|node| {
-            matches!(node.state, NodeState::Up | NodeState::Suspect)
-                && !self.cluster.links.is_down(node.id)
-        })
+        let (shard, volume) = candidate;
+        Some(self.cluster.choose_relay(self.layout, shard, volume)?.id)
     }
 
     /// Asks every node for the shards that `parts` lacks, until it has `k`. A disk can have a copy
@@ -675,7 +657,7 @@ impl ShardRequests<'_> {
             if self.plan.exclude.contains(&shard) || parts.iter().any(|part| part.shard == shard) {
                 continue;
             }
-            let nodes = self.responsive_nodes();
+            let nodes = self.cluster.responsive_nodes(self.layout);
             let nodes = nodes.filter(|node| node.roles.stores_shards());
             reads.extend(nodes.map(|node| self.spawn((shard, ANY_VOLUME), Some(node.id))));
         }

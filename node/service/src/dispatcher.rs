@@ -10,8 +10,8 @@ use pacsvault_model::{
 use pacsvault_ports::{
     BoxFuture,
     peer::{
-        Accepted, Class, ErrorCode, GetShard, InitCluster, Principal, Reply, Request, RequestError,
-        Service, Target, TransferLeader, VerifyShards,
+        Accepted, CheckShard, Class, ErrorCode, GetShard, InitCluster, Principal, Reply, Request,
+        RequestError, Service, Target, TransferLeader, VerifyShards,
     },
     trace_context::TraceContext,
 };
@@ -40,11 +40,15 @@ impl Service for Dispatcher {
 }
 
 impl Dispatcher {
-    /// Reads a shard from the node that has its volume. The guard authorizes the reply.
-    async fn relay_shard(&self, get: GetShard) -> Result<Reply, RequestError> {
+    /// Passes a read or a check on to the node that has the volume. The guard authorizes the reply.
+    async fn relay_shard(
+        &self,
+        get: GetShard,
+        to_request: fn(GetShard) -> Request,
+    ) -> Result<Reply, RequestError> {
         let node = &self.0;
         let target = node.owner_of(get.volume)?;
-        let request = Request::GetShard(GetShard {
+        let request = to_request(GetShard {
             relay: false,
             ..get
         });
@@ -61,7 +65,9 @@ impl Dispatcher {
         let is_forwarded = matches!(&caller, Principal::Node(name) if *name != node.identity.name);
         match request {
             Request::PutShard(put) => node.shards.put_shard(*put).await,
-            Request::GetShard(get) if get.relay => Box::pin(self.relay_shard(get)).await,
+            Request::GetShard(get) if get.relay => {
+                Box::pin(self.relay_shard(get, Request::GetShard)).await
+            }
             Request::GetShard(get) if get.volume == CACHE_VOLUME => node.cache.get_shard(get).await,
             Request::GetShard(get) => node.shards.get_shard(get).await.map(Reply::GetShard),
             Request::JoinShards(join) => Box::pin(join_shards(node, *join))
@@ -73,6 +79,10 @@ impl Dispatcher {
                 ErrorCode::Unsupported,
                 "a batch of shard reads cannot be forwarded",
             )),
+            Request::CheckShard(check) if check.0.relay => {
+                Box::pin(self.relay_shard(check.0, |get| Request::CheckShard(CheckShard(get))))
+                    .await
+            }
             Request::CheckShard(check) => {
                 node.shards.check_shard(check.0).await?;
                 Ok(Reply::CheckShard(v1::CheckShardResponse {}))

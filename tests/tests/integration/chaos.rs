@@ -16,7 +16,6 @@ fn loss_of_leader_site_or_link_is_tolerated() -> anyhow::Result<()> {
 }
 
 #[test]
-#[ignore = "known defect: a resend fails if only the other site has the instance"]
 fn cut_link_between_two_sites_is_tolerated() -> anyhow::Result<()> {
     // With this seed, the link is not that of the witness.
     ensure_passes(&[
