@@ -27,6 +27,10 @@ pub fn build(
     write_changelog(&debian)?;
     files::copy(prefix, &root.join("usr"))?;
     apply_debian_policy(&root.join("usr"), &debian)?;
+    files::copy(
+        &debian.join("lintian-overrides"),
+        &root.join("usr/share/lintian/overrides/pacsvault"),
+    )?;
 
     let checksums = tools::output(
         Command::new("md5sum")
