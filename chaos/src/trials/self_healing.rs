@@ -206,7 +206,6 @@ impl Trial<'_> {
         }
         self.client = client.coordinator();
         self.read_all("across a cut link").await?;
-        self.resend().await?;
         self.cluster.net.heal();
         Ok(())
     }
