@@ -319,12 +319,12 @@ fn complete_copy(
         return Ok(None);
     }
     let mut policy = txn.policy.message().clone();
-    policy.grants.retain_mut(|grant| {
-        if is_operator_grant(grant, &state.operator) {
-            grant.roles.retain(|role| !state.added_roles.contains(role));
-        }
-        !grant.roles.is_empty()
-    });
+    // The roles were added to the first grant. A later one may have had them before the recovery.
+    let mut grants = policy.grants.iter_mut();
+    if let Some(grant) = grants.find(|grant| is_operator_grant(grant, &state.operator)) {
+        grant.roles.retain(|role| !state.added_roles.contains(role));
+    }
+    policy.grants.retain(|grant| !grant.roles.is_empty());
     let detail = match replace_policy(txn, access, policy) {
         Ok(()) => "completed",
         Err(CommandError::Rejected(_)) => "completed; the added roles could not be revoked",
