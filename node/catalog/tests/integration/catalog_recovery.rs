@@ -224,6 +224,20 @@ fn history_can_be_rewritten_only_during_recovery_of_an_empty_cluster() {
 
 const STUDIES: [&str; 3] = ["main/1.1", "main/1.2", "main/1.3"];
 
+/// Returns a policy in which the operator already has one of the roles that the copy needs, in its second grant.
+fn recovered_policy() -> Policy {
+    let mut policy = Policy::fallback().message().clone();
+    policy
+        .grants
+        .extend(["auditor", "reader"].map(|role| v1::Grant {
+            subject: "operator/admin".to_owned(),
+            tenant: "*".to_owned(),
+            roles: vec![role.to_owned()],
+            unattended: true,
+        }));
+    policy.try_into().unwrap()
+}
+
 /// Returns an open cluster in which [`STUDIES`], from the oldest to the newest, and a bucket are nearline.
 fn cluster_with_nearline_content() -> Replica {
     let old = cluster_with_holds(1);
@@ -240,7 +254,7 @@ fn cluster_with_nearline_content() -> Replica {
     let rules = [begin_step(&old), RecoveryStep::Log(audit_lines(&old, None))];
     let last = [
         RecoveryStep::Skip(key(KEY), VersionNumber(5)),
-        RecoveryStep::End(Policy::fallback()),
+        RecoveryStep::End(recovered_policy()),
     ];
     for step in rules.into_iter().chain(nearline).chain(last) {
         assert!(accepts_step(&mut replica, step));
@@ -344,11 +358,11 @@ fn only_the_copy_job_changes_history_and_only_while_it_is_nearline() {
     );
 
     let grants = |replica: &Replica| replica.machine.policy().message().grants.clone();
-    assert_ne!(grants(&replica), Policy::fallback().message().grants);
+    assert_ne!(grants(&replica), recovered_policy().message().grants);
     for scope in STUDIES.into_iter().chain(["main/@files"]) {
         assert!(job_applies(&mut replica, copied(scope)));
     }
-    assert_eq!(grants(&replica), Policy::fallback().message().grants);
+    assert_eq!(grants(&replica), recovered_policy().message().grants);
 }
 
 const OBJECT: &str = "main/@files/a";
