@@ -14,7 +14,7 @@ import struct
 import time
 
 from pydicom.uid import CTImageStorage, ExplicitVRLittleEndian
-from scale_archive import element, encode
+from scale_archive import FIRST_ADDED, Study, element, encode
 from study_clients import AE_TITLE, DISCARD
 from testbed import data_set_of, split_multipart
 
@@ -177,9 +177,9 @@ class Client(contextlib.ExitStack):
         return seconds
 
     def update(self, study):
-        """Changes the patient's given name to that of `renamed`."""
+        """Changes the patient's name to `renamed`. A new given name would suggest a relative, and would not be applied."""
         control_id = time.time_ns()
-        self.renamed = f"{study.family_name}^N{control_id}"
+        self.renamed = f"{Study(control_id % FIRST_ADDED + FIRST_ADDED).family_name}^Alex"
         header = f"MSH|^~\\&|HIS|WARD|PACSVAULT|RAD|20260101120000||ADT^A08|{control_id}|P|2.5.1"
         started_at = time.perf_counter()
         self.mllp.sendall(f"\x0b{header}\rPID|||{study.patient_id}||{self.renamed}\r\x1c\r".encode())
