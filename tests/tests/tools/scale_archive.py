@@ -17,7 +17,9 @@ STUDIES_PER_DAY = 100
 # Each block of studies has its own patients. The size of an archive is a multiple of this.
 BLOCK_STUDIES = 500
 BLOCK_PATIENTS = 125
-# One in this many studies is a CT of 200 to 400 instances. The others have one instance.
+# The archive starts with this many studies, of which one in `CT_INTERVAL` is a CT of 200 to 400 instances. The others have
+# one instance. All later studies are CTs.
+MIXED_STUDIES = 50_000
 CT_INTERVAL = 20
 CT_OFFSET = 15
 # The studies that the measurements add have numbers from here, and a patient each.
@@ -65,13 +67,23 @@ def pixel_description(length):
     return layout + encode(BitsAllocated=16, BitsStored=16, HighBit=15, PixelRepresentation=0)
 
 
+def instance_count(number):
+    return 200 + number % 201 if number >= MIXED_STUDIES or number % CT_INTERVAL == CT_OFFSET else 1
+
+
+@functools.cache
+def archive_instances(studies):
+    """Returns the number of instances in an archive of this size."""
+    return sum(map(instance_count, range(studies)))
+
+
 class Study:
     def __init__(self, number):
         self.number = number
         is_added = number >= FIRST_ADDED
         offset = number % BLOCK_STUDIES
         self.patient = number if is_added else number - offset + offset % BLOCK_PATIENTS
-        self.instance_count = 200 + number % 201 if number % CT_INTERVAL == CT_OFFSET and not is_added else 1
+        self.instance_count = 1 if is_added else instance_count(number)
         self.uid = random_uid(f"study {number}")
         self.series_uid = random_uid(f"series {number}")
         self.accession_number = f"A{number:09}"

@@ -23,7 +23,7 @@ from pathlib import Path
 
 from injector.system import wait_until
 from real_images import SOURCES, load
-from scale_archive import BLOCK_STUDIES, FIRST_ADDED, Study, files
+from scale_archive import BLOCK_STUDIES, FIRST_ADDED, MIXED_STUDIES, Study, files
 from scale_clients import RETRIEVALS, SEARCHES, STORES, UPDATES, Client
 from scale_cluster import TASK_TIMEOUT_S, ScaleCluster, allocated_bytes, usage_of
 from scale_report import Results
@@ -34,7 +34,7 @@ from testbed import Testbed, UniformNetwork, metric, peer_config
 EXAMPLES = """examples:
   cargo xtask bench scale --quick --sizes 500,1000 --out target/trial
   cargo xtask bench scale requests commands idle --sizes 10000,50000
-  cargo xtask bench scale backup --sizes 350000 --again
+  cargo xtask bench scale backup --sizes 64500 --again
 """
 SEPARATE_PARTS = {
     "ct": "Import, recovery and rebuild of CT studies, on separate clusters",
@@ -100,7 +100,7 @@ def per_second(amount, usage):
 
 def random_study(size, is_for_update=False):
     """Returns a study of one instance. Only every fifth patient is ever updated, so the others keep their original data."""
-    return Study(random.randrange(0, size, 5) + (1 if is_for_update else random.randrange(2, 5)))
+    return Study(random.randrange(0, min(size, MIXED_STUDIES), 5) + (1 if is_for_update else random.randrange(2, 5)))
 
 
 @contextlib.contextmanager
@@ -227,6 +227,7 @@ class Benchmark:
         (cluster.directory / "cluster.toml").write_text(SETTINGS)
         cluster.cli("cluster config apply cluster.toml --yes")
         cluster.cli("access grant web/token reader writer")
+        cluster.remove_sender_quota()
         cluster.cli(f"{RETENTION_RULE} 30")
         cluster.join("gateway-a", "a", "gateway")
         cluster.cli("access grant gateway/gateway-a reader writer reconciler")
@@ -235,7 +236,8 @@ class Benchmark:
     def fill(self, size):
         while self.size < size:
             self.cluster.finish_replacement()
-            numbers = range(self.size, min(size, (self.size // BATCH_STUDIES + 1) * BATCH_STUDIES))
+            batch_size = BATCH_STUDIES if self.size < MIXED_STUDIES else BLOCK_STUDIES
+            numbers = range(self.size, min(size, (self.size // batch_size + 1) * batch_size))
             with directory_of(files(numbers), "/dev/shm") as directory:
                 usage = self.cluster.import_files(directory, jobs=64)
             packing = self.cluster.measure("storage pack run")
@@ -303,7 +305,7 @@ class Benchmark:
         cluster = self.cluster
         checkpoint = "security audit verify --checkpoint checkpoint"
         cluster.run(f"{checkpoint} --create-checkpoint")
-        # Each command has its arguments and its number of runs in a round. `health` exits with 1 for a warning.
+        # Each command has its arguments and its number of runs in a round. The first two exit with 1 after the warning about mass reading.
         commands = {
             "health": ("health", 4),
             "status": ("status", 2),
@@ -313,7 +315,7 @@ class Benchmark:
             "security audit verify --checkpoint": (checkpoint, 1),
         }
         for name, (line, count) in commands.items():
-            exit_codes = (0, 1) if name == "health" else (0,)
+            exit_codes = (0, 1) if name in ("health", "status") else (0,)
             self.record(name, summarize([cluster.measure(line, exit_codes=exit_codes) for _ in range(count * self.rounds)]))
 
     def measure_scrub(self):
@@ -531,7 +533,7 @@ def parse_options():
     )
     add = parser.add_argument
     add("parts", nargs="*", default=list(PARTS), help="what to measure (default: everything)")
-    add("--sizes", type=sizes, default="10000,100000,350000", help="numbers of studies (default: %(default)s)")
+    add("--sizes", type=sizes, default="10000,50000,64500", help="numbers of studies (default: %(default)s)")
     add("--again", action="store_true", help="repeat finished parts, except at sizes that the cluster has passed")
     add("--quick", action="store_true", help="check the benchmark with few repetitions; the results are not meaningful")
     add("--orthanc-minutes", type=float, default=20, metavar="N", help="how long Orthanc loads (default: %(default)s)")

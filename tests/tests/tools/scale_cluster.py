@@ -84,6 +84,13 @@ class ScaleCluster(Testbed):
         self.cli("access grant backup/bench backup --all-tenants")
         (self.directory / "password").write_text("benchmark")
 
+    def remove_sender_quota(self):
+        """On a small disk, the default allows only a million objects a day."""
+        command = [argument for argument in self.command("access policy show") if argument != "--json"]
+        policy = subprocess.check_output(command, cwd=self.directory, env=self.environment, text=True)
+        (self.directory / "policy.toml").write_text(policy + '[[tenants]]\nname = "main"\nmax_sender_size_per_day = "0"\n')
+        self.cli("access policy apply policy.toml --yes")
+
     def create_with_keys_of(self, other):
         """Creates an empty cluster as in the runbook for disaster recovery."""
         (self.pki.parent / "shares").mkdir(parents=True)

@@ -5,6 +5,7 @@ import math
 import statistics
 import threading
 
+from scale_archive import MIXED_STUDIES, archive_instances
 from scale_clients import INDEXED_SEARCHES, RETRIEVALS, SEARCHES, STORES, UPDATES
 from study_report import AXIS_HEIGHT, AXIS_WIDTH, check, format_limit, format_number, format_table, svg_panels, svg_text
 
@@ -62,16 +63,20 @@ class Results:
         smaller = {size: value for size, value in self.values(name, measure).items() if size < self.state["studies"]}
         return divide(self.latest(name, measure), smaller.get(pick(smaller, default=None)))
 
-    def fill_rate(self, tenth):
-        """Returns the studies per second of the batches that overlap a tenth of the fill."""
-        length = self.state["studies"] / 10
-        batches = [row for end, row in self.series("Fill").items() if tenth * length < end < (tenth + 1) * length + row["studies"]]
-        if not batches:
-            return None
-        return statistics.harmonic_mean([row["studies_per_s"] for row in batches], [row["studies"] for row in batches])
+    def fill_rates(self):
+        """Returns the instances per second of each batch, by the size at its end."""
+        return {
+            end: row["studies_per_s"] * (archive_instances(end) - archive_instances(end - row["studies"])) / row["studies"]
+            for end, row in self.series("Fill").items()
+        }
+
+    def fill_slowdown(self):
+        """Divides the rate of the last fifth of the CT batches by that of the first."""
+        rates = [rate for end, rate in self.fill_rates().items() if end > MIXED_STUDIES]
+        count = len(rates) // 5
+        return statistics.harmonic_mean(rates[-count:]) / statistics.harmonic_mean(rates[:count]) if count else None
 
     def targets(self):
-        yield target("Studies", self.state["studies"], "≥", 350_000, 1_000_000)
         yield target("Instances", self.latest("Space", "instances"), "≥", 5_000_000)
         yield target("Share of the studies that are in packs", self.latest("Space", "packed_share"), "≥", 0.5)
         for name in STORES | RETRIEVALS | INDEXED_SEARCHES | UPDATES:
@@ -80,7 +85,7 @@ class Results:
             # In a sum, the fixed cost of the command could hide growth in the cluster.
             ratio = max(filter(None, [self.growth(name, "cpu_ms"), self.growth(name, "client_cpu_ms")]), default=None)
             yield target(f"{name}: CPU time relative to the smallest size", ratio, "≤", 3, 1.5)
-        yield target("Ingest rate in the last tenth, relative to the first", divide(self.fill_rate(9), self.fill_rate(0)), "≥", 0.6, 0.9)
+        yield target("Ingest rate in the last fifth of the CTs, relative to the first", self.fill_slowdown(), "≥", 0.6, 0.9)
         yield target("Node: peak MiB", self.state["node_peak_mib"] or None, "≤", 2048, 1024)
         for name in BACKUP_TASKS:
             yield target(f"{name}: peak MiB", max(self.values(name, "client_mib").values(), default=None), "≤", 1024, 512)
@@ -133,12 +138,12 @@ class Results:
             "Reads, kB": lines("read_kb", *requests, "Idle minute"),
             "Writes, kB": lines("written_kb", *requests, "Idle minute"),
             "99th percentile of C-STORE, ms": lines("store_p99_ms", "Normal operation", *DISTURBANCES),
-            "Studies per second": lines("studies_per_s", "Fill", "Recovery", "Rebuild without clients"),
+            "Instances per second": {"Fill": self.fill_rates()},
             "Peak memory, MiB": {"Node during the fill": self.values("Fill", "node_mib")} | lines("client_mib", *BACKUP_TASKS),
             "Files of one node, MB": {label: self.values("Space", measure) for label, measure in files.items()},
         }
-        drawn = [list(plot_panel(title, series, self.state["studies"])) for title, series in panels.items()]
-        return svg_panels("Costs against the number of studies", list(filter(None, drawn)), len(COLORS) * LEGEND_LINE_HEIGHT)
+        drawn = [list(plot_panel(title, series, archive_instances(self.state["studies"]))) for title, series in panels.items()]
+        return svg_panels("Costs against the number of instances", list(filter(None, drawn)), len(COLORS) * LEGEND_LINE_HEIGHT)
 
 
 def divide(value, reference):
@@ -149,7 +154,7 @@ def target(label, value, comparison, required, goal=None):
     return {"label": label, "value": value, "required": check(value, comparison, required), "goal": check(value, comparison, goal)}
 
 
-def plot_panel(title, series, size_max):
+def plot_panel(title, series, instances_max):
     """The vertical axis is logarithmic, so equal factors look the same for cheap and expensive operations."""
     values = [value for points in series.values() for value in points.values() if value > 0]
     if not values:
@@ -161,16 +166,16 @@ def plot_panel(title, series, size_max):
         return AXIS_HEIGHT * (high - math.log10(value)) / (high - low)
 
     yield svg_text(AXIS_WIDTH / 2, -14, title, 'text-anchor="middle" font-weight="bold"')
-    yield svg_text(AXIS_WIDTH / 2, AXIS_HEIGHT + 34, "Thousands of studies")
+    yield svg_text(AXIS_WIDTH / 2, AXIS_HEIGHT + 34, "Millions of instances")
     factors = (1, 2, 5) if high - low <= 2 else (1,)
     for value in [factor * 10**power for power in range(low, high) for factor in factors] + [10**high]:
         yield f'<path d="M0 {y(value):.1f}h{AXIS_WIDTH}" stroke="#dddddd"/>'
         yield svg_text(-8, y(value) + 4, f"{value:,.9g}", 'text-anchor="end"')
     for step in range(6):
-        yield svg_text(AXIS_WIDTH * step / 5, AXIS_HEIGHT + 18, f"{size_max * step / 5000:g}")
+        yield svg_text(AXIS_WIDTH * step / 5, AXIS_HEIGHT + 18, f"{instances_max * step / 5e6:.2g}")
     for index, (label, by_size) in enumerate(series.items()):
         color = COLORS[index]
-        points = [(AXIS_WIDTH * size / size_max, y(value)) for size, value in by_size.items() if value > 0]
+        points = [(AXIS_WIDTH * archive_instances(size) / instances_max, y(value)) for size, value in by_size.items() if value > 0]
         path = " ".join(f"{left:.1f},{top:.1f}" for left, top in points)
         yield f'<polyline points="{path}" fill="none" stroke="{color}" stroke-width="2"/>'
         for left, top in points if len(points) < 10 else []:
