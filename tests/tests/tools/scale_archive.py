@@ -11,7 +11,7 @@ import struct
 from pydicom.datadict import dictionary_VR, tag_for_keyword
 from pydicom.uid import CTImageStorage, ExplicitVRLittleEndian
 
-# The archive is filled backward from this day, as in a migration. Ten years are 365,000 studies.
+# The archive is filled backward from this day, as in a migration.
 LAST_DAY = datetime.date(2025, 12, 31)
 STUDIES_PER_DAY = 100
 # Each block of studies has its own patients. The size of an archive is a multiple of this.
