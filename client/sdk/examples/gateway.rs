@@ -3,7 +3,7 @@
 //!
 //! Usage: `gateway IP:PORT AE_TITLE=IP...`, with the variables of [`Builder::from_env`].
 
-use std::{collections::VecDeque, env, io, pin::pin, time::Duration};
+use std::{collections::VecDeque, env, io, net::IpAddr, pin::pin, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
@@ -18,8 +18,11 @@ use dicom_transfer_syntax_registry::{
 };
 use dicom_ul::{
     Pdu, ServerAssociationOptions,
-    association::{Association, server::AsyncServerAssociation},
-    pdu::{PDataValue, PDataValueType},
+    association::{
+        Association,
+        server::{AccessControl, AsyncServerAssociation},
+    },
+    pdu::{AssociationRJServiceUserReason, PDataValue, PDataValueType, UserIdentity},
 };
 use futures::{Stream, TryStreamExt, stream};
 use pacsvault_sdk::{Attributes, Builder, Client, Error, Query, api::Level};
@@ -66,20 +69,38 @@ async fn main() -> Result<()> {
     }
 }
 
+/// Accepts an association from `ip` only if its calling AE title is listed with that address.
+struct KnownPeers {
+    peers: Vec<String>,
+    ip: IpAddr,
+}
+
+impl AccessControl for KnownPeers {
+    fn check_access(
+        &self,
+        _own_title: &str,
+        calling_title: &str,
+        _called_title: &str,
+        _user: Option<&UserIdentity>,
+    ) -> Result<(), AssociationRJServiceUserReason> {
+        if self.peers.contains(&format!("{calling_title}={}", self.ip)) {
+            Ok(())
+        } else {
+            Err(AssociationRJServiceUserReason::CallingAETitleNotRecognized)
+        }
+    }
+}
+
 async fn serve(socket: TcpStream, client: Client, peers: Vec<String>) -> Result<()> {
     socket.set_nodelay(true)?;
     let ip = socket.peer_addr()?.ip();
     let options = ServerAssociationOptions::new()
+        .ae_access_control(KnownPeers { peers, ip })
         .promiscuous(true)
         .max_pdu_length(PDU_BYTES_MAX)
         .read_timeout(IDLE_TIMEOUT);
     let association = options.establish_async(socket).await?;
-    let title = association.peer_ae_title();
-    ensure!(
-        peers.contains(&format!("{title}={ip}")),
-        "{title} at {ip} is not a known peer"
-    );
-    let client = client.on_behalf_of(title)?;
+    let client = client.on_behalf_of(association.peer_ae_title())?;
     let mut peer = Peer {
         association,
         values: VecDeque::new(),

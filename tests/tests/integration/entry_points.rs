@@ -189,7 +189,11 @@ fn example_gateway_serves_dcmtk() -> anyhow::Result<()> {
                     "the example does not answer"
                 );
             }
-            ensure!(output(&mut dcmtk("echoscu", "STRANGER")).is_err());
+            let rejection = dcmtk("echoscu", "STRANGER").output()?.stderr;
+            ensure_contains(
+                &String::from_utf8_lossy(&rejection),
+                &["Calling AE Title Not Recognized"],
+            )?;
             output(dcmtk("storescu", "CT1").arg("+sd").arg(&study))?;
             let keys = [
                 "QueryRetrieveLevel=STUDY",
