@@ -19,7 +19,6 @@ from pathlib import Path
 from pack_bench import Cluster
 from synthetic_archive import AE_TITLE, SyntheticArchive
 
-CLUSTER_PORT_COUNT = 16
 SAMPLE_INTERVAL_S = 0.02
 MIB = 1 << 20
 ALLOCATOR_SETTINGS = {name: value for name, value in os.environ.items() if name.startswith("MIMALLOC_")}
@@ -61,7 +60,7 @@ def check_complete(cluster, archive):
 def measure(options, size):
     study_count = math.ceil(size / options.instances_per_study)
     instance_count = study_count * options.instances_per_study
-    receiver_port = options.base_port + CLUSTER_PORT_COUNT
+    receiver_port = options.base_port - 1
     with contextlib.ExitStack() as cleanup:
         home = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="bench-", dir=options.directory)))
         archive = cleanup.enter_context(SyntheticArchive(study_count, options.instances_per_study, receiver_port))
@@ -104,7 +103,7 @@ def main():
     parser.add_argument("--instances-per-study", type=int, default=40, help="fewer than 32 are not stored as a pack")
     parser.add_argument("--binaries", type=path, required=True, help="contains the product binaries")
     parser.add_argument("--directory", type=path, required=True, help="where to create the temporary files")
-    parser.add_argument("--base-port", type=int, default=12112, help="the first of 17 consecutive ports")
+    parser.add_argument("--base-port", type=int, default=12112, help="the cluster's first port; the migration listens one below it")
     options = parser.parse_args()
     options.directory.mkdir(parents=True, exist_ok=True)
     results = []

@@ -21,7 +21,7 @@ from injector.system import run
 from real_images import insert_ct_pixels
 from study_clients import AE_TITLE, ASSOCIATIONS, DESTINATION_PORTS, Clients, Study
 from study_clients import gateway, store, store_in_parallel
-from study_peers import start_orthanc, start_replicated_orthanc, with_children
+from study_peers import start_orthanc, start_replicated_orthanc
 from study_report import FAR_ROUND_TRIP_MS, LIMITED_MBIT_PER_S, NEAR_ROUND_TRIP_MS, OPERATIONS, TARGET_ROUND_TRIP_MS
 from study_report import Case, Results, format_tables, plot
 from study_trials import TRIALS, cpu_seconds, noise_image
@@ -177,7 +177,7 @@ class Benchmark:
         testbed = self.testbeds[case.build]
         if case.site in self.peers:
             server, processes = self.peers[case.site]
-            groups = {"cpu_ms": with_children(processes)}
+            groups = {"cpu_ms": processes}
         else:
             site = sites_by_role(testbed).get(case.site, CACHE_SITE)
             server = gateway(testbed, site)
@@ -207,7 +207,9 @@ class Benchmark:
     def cases(self, operation, round_trip_ms, is_limited):
         """Yields the cases of one round, in which the peers and the builds alternate."""
         if not is_limited:
-            yield from (Case(round_trip_ms, operation, peer) for peer in self.peers)
+            # The replicated Orthanc refuses some small images that arrive concurrently.
+            peers = [peer for peer in self.peers if (peer, operation) != ("replicated", "small")]
+            yield from (Case(round_trip_ms, operation, peer) for peer in peers)
         for state in [""] if operation in (*STORES, "ingest") else self.studies:
             for role in ["leader", "other"] if operation in ("store", "wado") else ["other"]:
                 yield from (Case(round_trip_ms, operation, role, state, build) for build in self.builds)

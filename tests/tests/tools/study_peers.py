@@ -4,7 +4,6 @@ import json
 import os
 import subprocess
 from pathlib import Path
-from types import SimpleNamespace
 
 from injector.host import http_get
 from injector.system import run, wait_until
@@ -86,8 +85,3 @@ def start_replicated_orthanc(cleanup, directory, network):
     plugins = ["DicomWeb", "PostgreSQLIndex", "PostgreSQLStorage"]
     server, process = start_orthanc(cleanup, directory, 1, plugins, PostgreSQL=database)
     return server, [process, primary, standby]
-
-
-def with_children(processes):
-    pids = [Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text() for process in processes]
-    return [*processes, *(SimpleNamespace(pid=pid) for pid in " ".join(pids).split())]

@@ -39,8 +39,16 @@ def size_of(paths):
 
 
 def cpu_seconds(processes):
-    rows = [Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split() for process in processes]
-    return sum(int(fields[11]) + int(fields[12]) for fields in rows) / os.sysconf("SC_CLK_TCK")
+    """Returns the CPU time of the processes and their children, including the children that have exited."""
+    pids = [process.pid for process in processes]
+    children = " ".join(Path(f"/proc/{pid}/task/{pid}/children").read_text() for pid in pids).split()
+    ticks = 0
+    for pid in children + pids:
+        # The time of a child that has exited is in its parent's total, which is read later.
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+            ticks += sum(map(int, fields[11:15]))
+    return ticks / os.sysconf("SC_CLK_TCK")
 
 
 def disk_bytes(testbed, site=None):
