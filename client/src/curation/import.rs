@@ -204,7 +204,9 @@ async fn patients_with_id(client: &Client, id: &str) -> Result<Vec<Patient>, Req
         any_issuer.to_attributes(),
         LIST_ROWS_MAX,
     );
+    // `Client::search` can fall back to a stale index, which may lack a patient with this ID.
     Ok(client
+        .coordinator()
         .search(query)
         .await?
         .rows

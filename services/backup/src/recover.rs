@@ -632,7 +632,8 @@ impl DisasterRecovery {
             1,
         );
         loop {
-            match self.client.search(find.clone()).await {
+            // `Client::search` would fall back to an index that is still incomplete.
+            match self.client.coordinator().search(find.clone()).await {
                 Err(error) if is_transient(&error) => self.client.env().sleep(RETRY_DELAY).await,
                 result => return Ok(result.map(drop)?),
             }

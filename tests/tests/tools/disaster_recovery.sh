@@ -145,6 +145,28 @@ recover_one_bucket() {
   pacsvault backup verify --read-data
 }
 
+# Holds the write locks of the search databases, and checks that the recovery waits for them.
+expect_closed_until_indexed() {
+  local files=($(find a1 b1 c1 -name studies.db-shm))
+  [ ${#files[@]} = 3 ]
+  # SQLite's write lock is byte 120 of the WAL index.
+  coproc locker {
+    python3 -c 'import fcntl, os, sys
+for path in sys.argv[1:]:
+    fcntl.lockf(os.open(path, os.O_RDWR), fcntl.LOCK_EX, 1, 120)
+print(flush=True)
+input()' "${files[@]}"
+  }
+  read -r <&"${locker[0]}"
+  pacsvault backup recover --from-dir files --yes &
+  until [ -n "$(pacsvault ls --json)" ]; do kill -0 $!; done
+  # An ordinary search falls back to an outdated index after three seconds.
+  sleep 10
+  kill -9 $!
+  expect_failure PV-PERMISSION-DENIED gateway ls
+  echo >&"${locker[1]}"
+}
+
 recover_from_damaged_directory() {
   pacsvault access grant operator/admin reader --all-tenants
   export RESTIC_PASSWORD_FILE=pki/repository-password
@@ -178,6 +200,7 @@ recover_from_damaged_directory() {
   expect_failure "disaster recovery has not finished" pacsvault status
   [ "$(check_status unfinished-operations)" = critical ]
   expect_failure PV-PERMISSION-DENIED gateway ls
+  expect_closed_until_indexed
   # Unreadable files keep only their own study and bucket nearline.
   expect_failure PV-RECOVERY-INCOMPLETE pacsvault backup recover --from-dir files --yes
   grep 'report~v1' failure.txt && grep lab/buckets/results failure.txt || false
