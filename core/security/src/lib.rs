@@ -21,7 +21,6 @@
 //! - [`tls`]: rustls configurations for mutual TLS.
 //! - [`http_auth`]: authentication for the web interfaces.
 //! - [`http_request`]: the parser for the HTTP headers that identify a client.
-//! - [`networks`]: lists of IP addresses and networks in configuration files.
 //! - [`oidc`]: sign-in and token verification with OpenID Connect.
 //! - [`signature`]: signed receipts.
 //! - [`checkpoint`]: signed checkpoints of the audit log.

@@ -1,7 +1,7 @@
 //! The DIMSE protocol, used by modalities, PACS and workstations (`SPEC: PS3.7`, `SPEC: PS3.8`).
 //!
 //! [`pacsvault_dimse`] opens associations and exchanges messages. [`server`] accepts associations.
-//! [`store`], [`find`], [`retrieve`] and [`commitment`] implement the services.
+//! [`store`], [`find`], `retrieve` and [`commitment`] implement the services.
 
 mod admission;
 pub mod commitment;

@@ -3,7 +3,7 @@
 //!
 //! # Invariants
 //!
-//! - An instance is opened only if a lookup in its study has succeeded within [`CHECK_INTERVAL`].
+//! - An instance is opened only if a lookup in its study has succeeded within `CHECK_INTERVAL`.
 //!   The lookup authorizes and audits the read, so a long retrieval stops when access is revoked or
 //!   the study is erased.
 //! - Reading ahead never waits for memory, and other transfers can evict its buffers (see

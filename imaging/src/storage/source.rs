@@ -165,7 +165,7 @@ impl Source {
     }
 
     /// Returns the path if the source is a file that was modified within
-    /// [`RECENT_MODIFICATION_WINDOW`].
+    /// `RECENT_MODIFICATION_WINDOW`.
     pub fn recently_modified_path(&self) -> Option<&Path> {
         match self {
             Self::File {

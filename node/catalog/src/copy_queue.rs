@@ -1,4 +1,4 @@
-//! Adds and removes [nearline](crate::nearline) studies and buckets, and decides the order in which they are
+//! Adds and removes [nearline] studies and buckets, and decides the order in which they are
 //! copied: requested ones, their priors, the others from the newest to the oldest, and unreadable ones.
 
 use pacsvault_model::{

@@ -1,7 +1,7 @@
 //! Opens and closes packs, and admits their members. [`pacsvault_model::catalog::open_pack`] describes
 //! the protocol and its invariants.
 //!
-//! A member cannot be refused after it has been acknowledged. Each check of [`crate::commit`] is
+//! A member cannot be refused after it has been acknowledged. Each check of `crate::commit` is
 //! therefore either made when the pack is opened, or depends on state that cannot change while it is
 //! open. A command that would change such state is rejected with [`Rejection::CommitPending`].
 

@@ -4,7 +4,7 @@
 //!
 //! - Deleting a version that is already deleted changes nothing.
 //! - Unless it is disposable (such as a part of a multipart upload), a version is deleted or purged
-//!   only after [`authorize`], and not while a [suspension](rate_limit) applies to it.
+//!   only after `authorize`, and not while a [suspension](rate_limit) applies to it.
 //! - A full trash rejects deletions and purges nothing early. Otherwise, a flood of deletions could
 //!   push out the data that the trash should protect.
 
